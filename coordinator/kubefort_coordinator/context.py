@@ -13,7 +13,8 @@ from kubefort.model.cluster import StoreKind
 from kubefort.model.health import HostHealth, Problem
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
-from kubefort.system.paths import DATABASE, ENROLMENT_PORT, FLEET_PORT
+from kubefort.system import files
+from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FLEET_PORT
 
 from kubefort_coordinator.agents.budgets import HostBudgets
 from kubefort_coordinator.agents.log_relay import LogRelay
@@ -40,8 +41,8 @@ from kubefort_coordinator.state.audit import AuditLog
 from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import HostRecord, Records
 from kubefort_coordinator.state.store import Store
-from kubefort_coordinator.state.store.migrations import migrate
-from kubefort_coordinator.state.store.sqlite import SqliteStore
+from kubefort_coordinator.state.store.migrations import is_outdated, migrate
+from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.util.notifier import Notifier
 from kubefort_coordinator.util.timers import Timers
 
@@ -73,6 +74,8 @@ class Coordinator:
         # The lambdas look the clocks up on each call, so that replacing one here reaches those components too.
         self.timers = Timers(lambda: self.monotonic())
         self.records = Records(store or SqliteStore(directory / DATABASE.name), self._on_record_change)
+        if store is None and is_outdated(self.records.store):
+            files.write(directory / BEFORE_MIGRATION.name, copy_database(directory / DATABASE.name), 0o600)
         migrate(self.records.store)
         self.events = EventRecorder(self.records, lambda: self.clock())
         self.audit = AuditLog(self.records.store, directory)

@@ -7,7 +7,7 @@ unit before the timeout if the coordinator confirms that the host is healthy.
 from __future__ import annotations
 
 from kubefort.model.spec import SelfUpgradeSpec
-from kubefort.system.paths import STATE
+from kubefort.system import paths
 
 from kubefort_agent.resources import File, Installed, Packages, Resource, Unit
 
@@ -71,7 +71,7 @@ WantedBy=multi-user.target
 
 def self_upgrade_resources(self_upgrade: SelfUpgradeSpec, os_family: str) -> tuple[Resource, ...]:
     """Return the self-upgrade's resources. The rollback packages are on disk before anything is installed."""
-    directory, kind = STATE / f"self-upgrade-{self_upgrade.id}", "deb" if os_family == "debian" else "rpm"
+    directory, kind = paths.self_upgrade(self_upgrade.id), "deb" if os_family == "debian" else "rpm"
     unit = _UNIT.format(
         version=self_upgrade.version, directory=directory, kind=kind, timeout=self_upgrade.rollback_timeout_s
     )

@@ -9,7 +9,6 @@ import contextlib
 import gzip
 import io
 import re
-import sqlite3
 import tarfile
 import tempfile
 import time
@@ -28,11 +27,15 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.audit import SPOOL
 from kubefort_coordinator.state.records import Records, Settings
 from kubefort_coordinator.state.records.routes import RoutesRecord
-from kubefort_coordinator.state.store.sqlite import SqliteStore
+from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.util import encryption
 
 RECORD, REPLICA = paths.DATABASE.name, paths.REPLICA.name
+MIGRATED = f"{RECORD}.migrated"
+"""The state that a newer coordinator wrote before its self-upgrade was rolled back."""
 _EXCLUDED = {
+    paths.BEFORE_MIGRATION.name,
+    MIGRATED,
     "bundles",
     "packages",
     "snapshots",
@@ -79,7 +82,7 @@ def _contents(directory: Path) -> dict[str, bytes]:
         raise KubefortError(f"no coordinator state found in {directory}", "run this command on the coordinator host")
     # Keys can be added or removed meanwhile. Read them before and after the database, to get every key it refers to.
     found = dict(_files(directory))
-    found[RECORD] = _copy_database(record)
+    found[RECORD] = copy_database(record)
     found |= {name: content for name, content in _files(directory) if name not in found}
     with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, found[RECORD], 0o600)
@@ -105,21 +108,6 @@ def _files(directory: Path) -> Iterator[tuple[str, bytes]]:
         relative = path.relative_to(directory)
         if not _EXCLUDED & {*relative.parts} and path.is_file():
             yield relative.as_posix(), path.read_bytes()
-
-
-def _copy_database(path: Path) -> bytes:
-    """Return a consistent copy of the database, even while another process writes to it."""
-    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".backup-") as temporary:
-        copy = Path(temporary) / RECORD
-        source, target = sqlite3.connect(path, timeout=30.0), sqlite3.connect(copy)
-        try:
-            source.backup(target)
-        except sqlite3.Error as error:
-            raise KubefortError(f"cannot copy {path}: {error}", "check whether the disk is full or damaged") from error
-        finally:
-            source.close()
-            target.close()
-        return copy.read_bytes()
 
 
 def _members(archive: bytes) -> dict[str, bytes]:
@@ -152,10 +140,10 @@ def restore(archive: bytes, directory: Path, address: str) -> None:
     The database is written last and with all its changes, so an interrupted restore can be repeated.
     """
     if (directory / RECORD).exists() or (directory / REPLICA).exists():
-        raise Refused(
-            f"{directory} already contains coordinator state",
-            f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`",
-        )
+        hint = f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`"
+        if not (directory / RECORD).exists():
+            hint = f"it is newer than a backup: run `kfctl coordinator store sqlite --force` to use it; {hint}"
+        raise Refused(f"{directory} already contains coordinator state", hint)
     contents = _members(archive)
     files.make_directory(directory, 0o700)
     contents[RECORD] = _as_restored(contents[RECORD], directory, address, "was restored from a backup")
@@ -166,18 +154,43 @@ def restore(archive: bytes, directory: Path, address: str) -> None:
         files.write(directory / name, contents[name], 0o600)
 
 
-def _as_restored(database: bytes, directory: Path, address: str, how: str) -> bytes:
+def roll_back(directory: Path) -> None:
+    """Return to the state from before a migration, if the self-upgrade that migrated it is being rolled back.
+
+    That copy is restored like a backup. Any other state that is too new is left alone, because the copy may be old.
+    """
+    database, copy = directory / RECORD, directory / paths.BEFORE_MIGRATION.name
+    if not database.exists() or not copy.exists():
+        return
+    with contextlib.suppress(Refused):
+        SqliteStore(database).close()
+        return
+    with contextlib.closing(SqliteStore(copy)) as store:
+        records = Records(store)
+        address, pending = records.settings().address, [each.self_upgrade for each in records.hosts()]
+    states = (directory.parent / paths.self_upgrade(each.id).name / "state" for each in pending if each)
+    if any(each.exists() and each.read_text().startswith(("returning", "returned")) for each in states):
+        how = "returned to its state from before the self-upgrade"
+        restored = _as_restored(copy_database(copy), directory, address, how, running="self-upgrade")
+        files.write(directory / MIGRATED, copy_database(database), 0o600)
+        for suffix in ("-wal", "-shm"):
+            files.remove(directory / f"{RECORD}{suffix}")
+        files.write(database, restored, 0o600)
+        files.remove(copy)
+
+
+def _as_restored(database: bytes, directory: Path, address: str, how: str, running: str = "") -> bytes:
     """Return an older database, prepared for a cluster that may have changed. Raises Refused for a newer schema."""
     with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
         files.write(Path(temporary) / RECORD, database, 0o600)
         with contextlib.closing(Coordinator(Path(temporary))) as coordinator:
             records = coordinator.records
-            _supersede(coordinator, address, how)
+            _supersede(coordinator, address, how, running)
             for token in records.tokens():  # it may have been used or deleted since
                 records.delete_token(token.id)
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True))
-        return _copy_database(Path(temporary) / RECORD)
+        return copy_database(Path(temporary) / RECORD)
 
 
 def take_over(directory: Path, address: str) -> None:
@@ -186,14 +199,14 @@ def take_over(directory: Path, address: str) -> None:
         _supersede(coordinator, address, "took over from its copy of the state")
 
 
-def _supersede(coordinator: Coordinator, address: str, how: str) -> None:
-    """Start a new term (see desired.fencing). Running operations are aborted, because they may have finished since."""
+def _supersede(coordinator: Coordinator, address: str, how: str, running: str = "") -> None:
+    """Start a new term (see desired.fencing). Abort operations, which may have finished, except the kind `running`."""
     records, now = coordinator.records, coordinator.clock()
     with records.transaction():
         version = records.routes().version
         records.put_settings(Settings(address))
         for operation in records.operations():
-            if operation.state.status == "running":
+            if operation.state.status == "running" and operation.state.kind != running:
                 hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
                 state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
                 records.put_operation(msgspec.structs.replace(operation, state=state))
@@ -201,6 +214,8 @@ def _supersede(coordinator: Coordinator, address: str, how: str) -> None:
             if (spec := records.spec(host.name)) is not None:
                 records.put_host(msgspec.structs.replace(host, restored_generation=spec.generation))
         if (cluster := records.cluster()) is not None:
-            records.put_cluster(msgspec.structs.replace(cluster, term=max(int(now), cluster.term + 1)))
+            term = max(int(now), cluster.term + 1)
+            # No operation is left to shift the traffic back.
+            records.put_cluster(msgspec.structs.replace(cluster, term=term, vip_holder="", drained_api_server=""))
         records.put_routes(RoutesRecord(version + 1, restored_version=version))
     coordinator.events.record("", "CoordinatorRestored", f"the coordinator at {address} {how}")

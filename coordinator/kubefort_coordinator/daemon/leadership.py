@@ -21,7 +21,7 @@ from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.daemon.backup import take_over
+from kubefort_coordinator.daemon.backup import roll_back, take_over
 from kubefort_coordinator.daemon.full_etcd import FullEtcd
 from kubefort_coordinator.daemon.replica import Replica, move
 from kubefort_coordinator.daemon.server import Server
@@ -69,6 +69,7 @@ class LeaderElection:
         """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
         if (self.directory / paths.FORCE_TAKEOVER.name).exists():
             notify("READY=1")  # asking hosts that are lost takes a while
+        roll_back(self.directory)
         self._take_over_if_forced()
         while True:
             config = coordinators.load(self.config)

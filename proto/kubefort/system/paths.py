@@ -17,6 +17,8 @@ IDENTITY = STATE / "identity"
 COORDINATOR = STATE / "coordinator"
 DATABASE = COORDINATOR / "kubefort.db"
 """The state of a single coordinator. A replicated coordinator has REPLICA instead."""
+BEFORE_MIGRATION = COORDINATOR / "kubefort.db.before-migration"
+"""A copy of DATABASE from before the last change of its schema version."""
 REPLICA = COORDINATOR / "replica.db"
 FORCE_TAKEOVER = COORDINATOR / "force-takeover"
 """Makes a replicated coordinator continue as the only coordinator at its next start. Contains the host's address."""
@@ -40,3 +42,8 @@ ETCD_DATA = Path("/var/lib/etcd")
 ENROLMENT_PORT = 7443
 FLEET_PORT = 7444
 METRICS_PORT = 7446
+
+
+def self_upgrade(id: int) -> Path:
+    """Return the directory of a self-upgrade. Its installer writes its progress to the file `state` there."""
+    return STATE / f"self-upgrade-{id}"

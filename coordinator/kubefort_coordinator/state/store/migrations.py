@@ -24,8 +24,8 @@ MIGRATIONS: tuple[Migration, ...] = (_allow_split_records,)
 """The first function converts version 1 to 2, the second 2 to 3, and so on. Append only.
 
 A migration rewrites raw JSON with `Store.items` and `Store.put`, because the record classes describe only the newest
-version. An older coordinator refuses a migrated store, so a self-upgrade across a migration cannot be rolled back
-without a backup.
+version. An older coordinator refuses a migrated store, so the rollback of a self-upgrade uses a copy from before the
+migration; see daemon.backup.roll_back.
 """
 
 VERSION_KEY = ("meta", "schema-version")
@@ -42,6 +42,11 @@ def require_supported(store: Store, migrations: Sequence[Migration] = MIGRATIONS
             "install the newer kubefort-coordinator that wrote this state, or restore a backup from before the upgrade",
         )
     return version
+
+
+def is_outdated(store: Store) -> bool:
+    """Return whether `migrate` would convert existing state."""
+    return require_supported(store, MIGRATIONS) <= len(MIGRATIONS) and bool(store.items("settings"))
 
 
 def migrate(store: Store, migrations: Sequence[Migration] = MIGRATIONS) -> None:

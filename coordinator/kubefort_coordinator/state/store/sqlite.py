@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import sqlite3
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -38,6 +39,21 @@ CREATE INDEX events_by_owner ON events (owner, number, size);
 COMMIT;
 """
 """Added separately, so that older databases and backups still open."""
+
+
+def copy_database(path: Path) -> bytes:
+    """Return a consistent copy of the database, even while another process writes to it."""
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".backup-") as temporary:
+        copy = Path(temporary) / path.name
+        source, target = sqlite3.connect(path, timeout=30.0), sqlite3.connect(copy)
+        try:
+            source.backup(target)
+        except sqlite3.Error as error:
+            raise KubefortError(f"cannot copy {path}: {error}", "check whether the disk is full or damaged") from error
+        finally:
+            source.close()
+            target.close()
+        return copy.read_bytes()
 
 
 class SqliteStore:

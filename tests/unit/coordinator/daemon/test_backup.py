@@ -11,7 +11,7 @@ import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import OperationState
-from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec
+from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
 from kubefort.model.status import Facts
 from kubefort.system import files
 from kubefort_coordinator.context import Coordinator
@@ -19,6 +19,7 @@ from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.main import restore_backup, setup, write_backup
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
+from kubefort_coordinator.state.store import migrations
 from kubefort_coordinator.util import encryption
 
 KEY = encryption.new_key()
@@ -218,3 +219,38 @@ def test_superseded_coordinator_refuses_handshake(original: Coordinator, restore
     restored.publisher.publish()
     with pytest.raises(Refused):
         original.fencing.handshake("cp1", restored.publisher.spec("cp1").term, 3, restored.publisher.spec("cp1"))
+
+
+@pytest.fixture
+def migrated(original: Coordinator, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the directory of a coordinator whose state a newer one migrated during the self-upgrade 7."""
+    original.publisher.update_host("cp1", self_upgrade=SelfUpgradeSpec(7, "9.0.0", (), (), 120))
+    running = OperationState("self-upgrade-1", "self-upgrade", "Upgrade", "running", ())
+    original.records.put_operation(OperationRecord(running, {}))
+    original.close()
+    newer = (*migrations.MIGRATIONS, lambda store: store.put("cluster", "cluster", b"the new format"))
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "MIGRATIONS", newer)
+        for function in (migrations.migrate, migrations.require_supported):
+            patch.setattr(function, "__defaults__", (newer,))
+        for _ in range(2):  # the second start must not replace the copy
+            Coordinator(original.directory).close()
+    return original.directory
+
+
+def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration(migrated: Path) -> None:
+    files.write(migrated.parent / "self-upgrade-7/state", "returning the coordinator did not confirm")
+    for _ in range(2):
+        backup.roll_back(migrated)
+    records = Coordinator(migrated).records
+    assert (records.require_cluster().term > 0, records.is_unconfirmed()) == (True, True)
+    assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
+    assert b"the new format" in (migrated / backup.MIGRATED).read_bytes()
+
+
+@pytest.mark.parametrize(("id", "state"), [(7, "installed"), (8, "returning from a later self-upgrade")])
+def test_any_other_downgrade_does_not_return_to_the_old_copy(migrated: Path, id: int, state: str) -> None:
+    files.write(migrated.parent / f"self-upgrade-{id}/state", state)
+    backup.roll_back(migrated)
+    with pytest.raises(Refused, match="schema version"):
+        Coordinator(migrated)
