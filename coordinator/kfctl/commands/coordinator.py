@@ -121,7 +121,7 @@ def confirm_restore(context: click.Context, timeout: float, yes: bool, dry_run: 
     This command lists who has access, and asks you to confirm. Run it when the surviving agents have connected. If it
     lists an operator or a host that must not have access, answer no, and revoke that one first.
 
-    The coordinator then learns from the hosts what must not go back to the backup: rotated keys, upgrades, etcd
+    The coordinator then learns from the hosts what must not revert to the backup: rotated keys, upgrades, etcd
     memberships and run modes.
 
     \b

@@ -69,7 +69,7 @@ def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[s
         ]
         if names:
             found.append(
-                f"these settings on {host} go back to the backup, which restarts the components that use them: "
+                f"these settings on {host} revert to the backup, which restarts the components that use them: "
                 f"{', '.join(names)}; afterwards, run `kfctl apply` with your current cluster.yaml"
             )
     if {"peers", "routes"} & {*fields}:
@@ -77,7 +77,7 @@ def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[s
             f"{host} loses its routes to the hosts that joined after the backup, unless you add them again first"
         )
     if rest := [name for name in fields if name not in ("cluster", "peers", "routes", *_LEARNED)]:
-        found.append(f"these parts of the spec of {host} go back to the backup: {', '.join(rest)}")
+        found.append(f"these parts of the spec of {host} revert to the backup: {', '.join(rest)}")
     return tuple(found)
 
 

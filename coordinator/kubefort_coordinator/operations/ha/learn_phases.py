@@ -135,7 +135,7 @@ def _learn_cluster_keys(coordinator: Coordinator, keys: list[Key], held: Mapping
 
 
 def _learn_vip_keys(coordinator: Coordinator, spec: NodeSpec, files: Files) -> None:
-    """Keep the hosts' VRRP keys: a host that went back to an older one would hold the virtual IP next to the others."""
+    """Keep the hosts' VRRP keys: a host that reverted to an older one would hold the virtual IP next to the others."""
     contents = dict(files)
     for key in spec.vip_keys:
         if not re.fullmatch(r"vip-key-[0-9]{1,3}", key.secret) or len(contents.get(key.secret, b"")) != 32:

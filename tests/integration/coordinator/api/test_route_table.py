@@ -10,6 +10,7 @@ from kubefort_coordinator.desired import route_feed
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.util import encryption
 
+from tests.support.coordinator.restores import confirm
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import Host
 
@@ -94,5 +95,6 @@ async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_l
     await world.until(lambda: known.address in gateways(behind) and behind.specs[-1].term > 0)
     await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["routes"])
     assert has_route()
+    await confirm(running)
     assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
     assert not has_route()

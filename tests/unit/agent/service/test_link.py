@@ -85,6 +85,9 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def Holding(self, request: Any, context: Any) -> fleet_pb2.HoldingResponse:
         return fleet_pb2.HoldingResponse()
 
+    async def ReportKeys(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
     async def ReportChecks(self, request: Any, context: Any) -> fleet_pb2.ReportChecksResponse:
         return fleet_pb2.ReportChecksResponse()
 
