@@ -87,7 +87,9 @@ DESCRIPTIONS = {
         "moveAfterSeconds": "How long a server may leave health checks unanswered before new connections go to a "
         "server that answers, from 1 to 60. Its open connections continue.",
         "resetAfterSeconds": "How long a server may leave health checks unanswered before its open connections are "
-        "reset, if another server answers. More than `moveAfterSeconds`, and at most 300.",
+        "reset, if another server answers. It also limits the wait for a "
+        "[slow node](../concepts/service-addresses.md#when-a-node-is-slow) with Service addresses. More than "
+        "`moveAfterSeconds`, and at most 300.",
     },
     "serviceLoadBalancer": {
         "addresses": "Unused addresses in the network of the nodes: ranges (`FIRST-LAST`), CIDRs or single addresses, "
@@ -96,6 +98,8 @@ DESCRIPTIONS = {
         "interface": "Network interface. If empty, the one whose subnet contains the address.",
         "loadBalancerClass": "The `spec.loadBalancerClass` that Kubefort serves.",
         "requireClass": "Whether Services without a class are left to another load balancer.",
+        "nodeGraceSeconds": "How long a node that is not Ready keeps its addresses, and how long it must be Ready "
+        "again before it gets more. From 0 to 3600. A node that is down loses its addresses at once.",
     },
     "components.NAME": {
         "runMode": "[Run mode](../tasks/run-modes.md). It does not apply to the kubelet or CoreDNS.",

@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model import vip, vip_services
-from kubefort.model.service_addresses import ServiceLoadBalancer, parse_address
+from kubefort.model.service_addresses import ALL_NETWORKS, AddressRange, ServiceLoadBalancer, parse_address, parse_range
 from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.vip_services import CONFIG_PATH, ServicesFile, SharedAddress
 from kubefort.system import files
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.interfaces import on_subnets_of
+from kubefort_agent.host.interfaces import on_subnets_of, subnets
 from kubefort_agent.host.netlink import interface_of
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
@@ -40,13 +40,14 @@ def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> Servic
     in the wrong network would keep it from a host in the right one.
     """
     pool, own = spec.cluster.service_load_balancer or ServiceLoadBalancer(()), _own_interface(spec, root)
-    subnets = on_subnets_of([each.address for each in spec.service_addresses], root)
+    interfaces = on_subnets_of([each.address for each in spec.service_addresses], root)
     keys = tuple(vip.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
     return ServicesFile(
         interface=own,
         source=canonical(spec.node.address),
         second_address=spec.node.second_address and canonical(spec.node.second_address),
         vrid=pool.vrid,
+        unresponsive_s=float(spec.cluster.failover.reset_after_seconds),
         auth=vip.VipAuth(mode="enforce", keys=keys, send_key_id=service_keys(spec)[0].id),
         addresses=tuple(
             SharedAddress(
@@ -57,9 +58,18 @@ def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> Servic
                 revision=each.revision,
                 local=bool(each.health_check_node_port),
             )
-            for each, found in zip(spec.service_addresses, subnets, strict=True)
+            for each, found in zip(spec.service_addresses, interfaces, strict=True)
         ),
     )
+
+
+def usable_networks(pool: ServiceLoadBalancer, root: Path) -> tuple[str, ...]:
+    """Return the CIDRs whose addresses `services_file` gives an interface that exists, as far as the pool has any."""
+    if pool.interface:
+        return ALL_NETWORKS if (root / "sys/class/net" / pool.interface).exists() else ()
+    ranges = [parse_range(each) for each in pool.addresses]
+    own = {route.network: AddressRange(route.network[0], route.network[-1]) for route in subnets(root)}
+    return tuple(sorted(str(network) for network, whole in own.items() if any(map(whole.overlaps, ranges))))
 
 
 def _nodes(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:

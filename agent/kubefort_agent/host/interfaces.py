@@ -9,9 +9,13 @@ from pathlib import Path
 from kubefort_agent.host.netlink import Entry, table
 
 
+def _is_direct(route: Entry) -> bool:
+    return not route.gateway and route.device not in ("lo", "*")
+
+
 def _direct(address: str, routes: Iterable[Entry]) -> list[Entry]:
     wanted = ipaddress.ip_address(address)
-    found = (route for route in routes if not route.gateway and route.device not in ("lo", "*"))
+    found = filter(_is_direct, routes)
     return sorted((route for route in found if wanted in route.network), key=lambda route: -route.network.prefixlen)
 
 
@@ -22,11 +26,14 @@ def on_subnet_of(address: str, root: Path) -> list[str]:
 
 def on_subnets_of(addresses: Iterable[str], root: Path) -> list[list[str]]:
     """Return `on_subnet_of` for each address, and read the routing table only once."""
-    direct = table(root, skip_next_hops=True)
-    subnets = [
-        route for route in direct if not route.is_default and route.network.prefixlen < route.network.max_prefixlen
-    ]
-    return [[route.device for route in _direct(address, subnets)] for address in addresses]
+    routes = subnets(root)
+    return [[route.device for route in _direct(address, routes)] for address in addresses]
+
+
+def subnets(root: Path) -> list[Entry]:
+    """Return the routes to the subnets of the host's interfaces."""
+    direct = filter(_is_direct, table(root, skip_next_hops=True))
+    return [route for route in direct if not route.is_default and route.network.prefixlen < route.network.max_prefixlen]
 
 
 def behind_gateway(addresses: Iterable[str], root: Path) -> list[str]:

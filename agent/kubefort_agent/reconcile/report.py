@@ -62,6 +62,7 @@ class Report:
         self._conditions: tuple[Condition, ...] = ()
         self._vip: dict[str, object] = {}
         self._service_addresses: ServiceAddressStatus | None = None
+        self._service_networks: tuple[str, ...] | None = None
         self._certificates: tuple[CertificateState, ...] = ()
         self._runtime: RuntimeStatus | None = None
         self._warnings: dict[str, tuple[Check, ...]] = {}
@@ -153,6 +154,12 @@ class Report:
             self._service_addresses = status
             self.changed.set()
 
+    def service_networks(self, networks: tuple[str, ...] | None) -> None:
+        """Record the networks in which the host can hold Service addresses."""
+        if networks != self._service_networks:
+            self._service_networks = networks
+            self.changed.set()
+
     def certificates(self, certificates: tuple[CertificateState, ...]) -> None:
         """Record the certificates on disk and whether they are served."""
         if certificates != self._certificates:
@@ -213,6 +220,7 @@ class Report:
             version=__version__,
             vip=self._vip,
             service_addresses=self._service_addresses,
+            service_networks=self._service_networks,
             runtime=self._runtime,
             certificates=self._certificates,
             warnings=tuple(each for warnings in self._warnings.values() for each in warnings),

@@ -2,7 +2,7 @@
 
 A host can if kube-proxy has rules for the address, and with externalTrafficPolicy Local only while kube-proxy's health
 check for the Service counts a local endpoint. If the agent stops, kubefort-vip keeps the last answer, but prefers hosts
-with a current one for Local Services.
+with a current one for Local Services. While kube-proxy or a listing of its rules is slow, the last answer stays too.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import holds_service_addresses
 from kubefort.model import vip_services
-from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.spec import NodeSpec
 from kubefort.model.vip_services import Forwarding
 from kubefort.system import files
-from kubefort.system.process import run
+from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
 
 from kubefort_agent.components.vip_services import canonical
@@ -32,7 +32,11 @@ RULES_INTERVAL_S = 30.0
 """How often rules that were all there are checked again. Missing rules are checked at growing intervals up to 5 s."""
 _MISSING_RULES_INTERVAL_S = 5.0
 _PER_HEALTH_CHECK_S = 0.02
-_TOUCH_INTERVAL_S = vip_services.FORWARDING_EXPIRES_S / 5
+_WAIT_S = 0.25
+"""How long a check waits for answers. A later check uses those that come after that."""
+_MAX_CONNECTIONS = 64
+_XTABLES_BUSY = 4
+"""The exit code of iptables if another process holds its lock, or keeps changing the rules."""
 _DESTINATION = re.compile(r"(?:-d |inet6? )([0-9a-f.:]+)/(?:32|128)\b|([0-9a-f.:]+) \. (?:tcp|udp|sctp) \. ")
 
 _log = structlog.get_logger()
@@ -59,43 +63,35 @@ def destinations(listing: str) -> set[str]:
 
 
 async def programmed(mode: str, addresses: Collection[str]) -> set[str]:
-    """Return the addresses for which kube-proxy has rules. Raises KubefortError if a command fails to run."""
+    """Return the addresses for which kube-proxy has rules. Raises CommandFailed if that cannot be found out."""
     missing = set(addresses)
     if mode == "none":  # The replacement of kube-proxy is unknown.
         return missing
     for ipv6 in (False, True):
         for argv in listings(mode, ipv6=ipv6):
             if any((":" in address) == ipv6 for address in missing):
-                missing -= destinations((await run(*argv, check=False, timeout=10.0)).stdout)
+                output = await run(*argv, check=False)  # It also fails if kube-proxy has not created the chain.
+                if output.code == _XTABLES_BUSY or output.code < 0:
+                    raise CommandFailed(argv, output.code, "", output.stderr)
+                missing -= destinations(output.stdout)
     return set(addresses) - missing
 
 
 async def has_endpoint(address: str, port: int) -> bool | None:
-    """Ask kube-proxy whether a Service has a ready endpoint on this host. Return None if it does not answer."""
-
-    async def exchange() -> bytes:
+    """Ask kube-proxy whether a Service has a ready endpoint on this host. Return None without a valid answer."""
+    try:
         reader, writer = await asyncio.open_connection(address, port)
         try:
             writer.write(b"GET /healthz HTTP/1.0\r\n\r\n")
             data = b""
             while len(data) < 8192 and (chunk := await reader.read(4096)):
                 data += chunk
-            return data
         finally:
             writer.close()
-
-    try:
-        body = (await within(1.0, exchange())).partition(b"\r\n\r\n")[2]
         # Not the status code: it is also 503 if kube-proxy is behind with other Services.
-        return msgspec.json.decode(body, type=_Health).local_endpoints > 0
-    except (OSError, TimeoutError, msgspec.DecodeError, UnicodeDecodeError):
+        return msgspec.json.decode(data.partition(b"\r\n\r\n")[2], type=_Health).local_endpoints > 0
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return None
-
-
-async def _node_has_endpoint(node: Node, port: int) -> bool | None:
-    """In nftables mode or with nodePortAddresses, kube-proxy listens only in the IP families of the Service."""
-    answer = await has_endpoint(node.address, port)
-    return await has_endpoint(node.second_address, port) if answer is None and node.second_address else answer
 
 
 class ForwardingWatch:
@@ -107,24 +103,35 @@ class ForwardingWatch:
         self._given: object = None
         self._programmed: set[str] | None = None
         self._rules_at = self._delay = self._touch_at = 0.0
+        self._listing: asyncio.Task[None] | None = None
+        self._questions: dict[int, asyncio.Task[bool | None]] = {}
+        self._connections = asyncio.Semaphore(_MAX_CONNECTIONS)
 
     async def run(self) -> None:
         """Check until cancelled."""
-        while True:
-            spec = self._spec()
-            if spec is None or not holds_service_addresses(spec):
-                await asyncio.sleep(2 * INTERVAL_S)
-                continue
-            try:
-                await self.check(spec)
-            except (OSError, ValueError) as error:
-                _log.warning("cannot record which Service addresses this host forwards", error=str(error))
-                await asyncio.sleep(_MISSING_RULES_INTERVAL_S)
-            checks = sum(map(bool, self._ports.values()))
-            await asyncio.sleep(min(max(INTERVAL_S, checks * _PER_HEALTH_CHECK_S), _TOUCH_INTERVAL_S))
+        try:
+            while True:
+                pause = await self._step()
+                await asyncio.sleep(pause)
+        finally:
+            for task in filter(None, (self._listing, *self._questions.values())):
+                task.cancel()
+
+    async def _step(self) -> float:
+        """Check if there are addresses, and return the seconds until the next step."""
+        spec = self._spec()
+        if spec is None or not holds_service_addresses(spec):
+            return 2 * INTERVAL_S
+        try:
+            await self.check(spec)
+        except (OSError, ValueError) as error:
+            _log.warning("cannot record which Service addresses this host forwards", error=str(error))
+            return _MISSING_RULES_INTERVAL_S
+        checks = sum(map(bool, self._ports.values()))
+        return max(INTERVAL_S, min(checks * _PER_HEALTH_CHECK_S, spec.cluster.failover.reset_after_seconds / 5))
 
     async def check(self, spec: NodeSpec) -> None:
-        """Check once, and write the file if the answer has changed."""
+        """Check once. Write the file if the answer has changed, and otherwise touch it."""
         if spec.service_addresses != self._given:
             ports = {canonical(each.address): each.health_check_node_port for each in spec.service_addresses}
             if ports.keys() - self._ports.keys():
@@ -132,30 +139,55 @@ class ForwardingWatch:
             self._given, self._ports = spec.service_addresses, ports
         before = vip_services.load_forwarding(self._path)
         known = before.ready | before.unsure
-        await self._check_rules(proxy_mode(spec.cluster))
+        await self._follow_rules(proxy_mode(spec.cluster))
         addresses = (known if self._programmed is None else self._programmed) & self._ports.keys()
-        answers: dict[int, bool | None] = {0: True}
-        ports_in_use = sorted({self._ports[address] for address in addresses} - {0})
-        for at in range(0, len(ports_in_use), 64):
-            batch = ports_in_use[at : at + 64]
-            found = await asyncio.gather(*(_node_has_endpoint(spec.node, port) for port in batch))
-            answers.update(zip(batch, found, strict=True))
+        answers = {0: True, **await self._answers(spec, {self._ports[each] for each in addresses} - {0})}
+        late = {each for each in addresses if self._ports[each] not in answers}
         # kube-proxy does not answer while it restarts, but its rules keep working.
+        unanswered = {each for each in addresses - late if answers[self._ports[each]] is None}
         result = Forwarding(
-            ready=frozenset(each for each in addresses if answers[self._ports[each]]),
-            unsure=frozenset(each for each in addresses if answers[self._ports[each]] is None and each in known),
+            ready=before.ready & late | {each for each in addresses if answers.get(self._ports[each])},
+            unsure=before.unsure & late | known & unanswered,
         )
         if not self._path.parent.is_dir():  # systemd creates it for kubefort-vip.
             return
         if result != before or not self._path.exists():
             files.write(self._path, msgspec.json.encode(result), 0o600)
         elif time.monotonic() >= self._touch_at:
-            self._touch_at = time.monotonic() + _TOUCH_INTERVAL_S
+            self._touch_at = time.monotonic() + spec.cluster.failover.reset_after_seconds / 10
             self._path.touch()
 
+    async def _answers(self, spec: NodeSpec, ports: set[int]) -> dict[int, bool | None]:
+        """Ask kube-proxy on each port that has no open question, and return the answers that have arrived."""
+        for port in self._questions.keys() - ports:
+            self._questions.pop(port).cancel()
+        for port in ports - self._questions.keys():
+            self._questions[port] = asyncio.ensure_future(self._ask(spec, port))
+        if self._questions:
+            await asyncio.wait(self._questions.values(), timeout=_WAIT_S)
+        return {port: self._questions.pop(port).result() for port in ports if self._questions[port].done()}
+
+    async def _ask(self, spec: NodeSpec, port: int) -> bool | None:
+        async def ask() -> bool | None:
+            async with self._connections:
+                answer = await has_endpoint(spec.node.address, port)
+                # In nftables mode or with nodePortAddresses, kube-proxy listens only in the IP families of the Service.
+                second = spec.node.second_address
+                return await has_endpoint(second, port) if answer is None and second else answer
+
+        try:
+            return await within(spec.cluster.failover.reset_after_seconds, ask())
+        except TimeoutError:
+            return None
+
+    async def _follow_rules(self, mode: str) -> None:
+        if self._listing is None and time.monotonic() >= self._rules_at:
+            self._listing = asyncio.ensure_future(self._check_rules(mode))
+        if self._listing is not None and (await asyncio.wait({self._listing}, timeout=_WAIT_S))[0]:
+            finished, self._listing = self._listing, None
+            finished.result()
+
     async def _check_rules(self, mode: str) -> None:
-        if time.monotonic() < self._rules_at:
-            return
         try:
             found = await programmed(mode, self._ports)
             # A listing can fail while the rules are being replaced. Give up an address only after a second look.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,15 +11,18 @@ import msgspec
 from kubefort.kubeadm.run_modes import VIP, holds_service_addresses
 from kubefort.model import vip_services
 from kubefort.model.bounds import is_address
+from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, ServiceAddressStatus
 from kubefort.model.vip_services import ServicesStatus
 
+from kubefort_agent.components.vip_services import usable_networks
 from kubefort_agent.host.conntrack import destinations_in_use
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.vip import client
 
 INTERVAL_S = 1.0
+_NETWORKS_INTERVAL_S = 30.0
 NOT_RESPONDING, DEGRADED = "ServiceAddressesNotServed", "ServiceAddressesDegraded"
 _GRACE_POLLS = 10
 """kubefort-vip does not respond while it starts or restarts, and its peers get their specs at other times."""
@@ -79,6 +83,8 @@ class ServiceWatch:
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None], root: Path) -> None:
         self._report, self._spec, self._root = report, spec, root
         self._bad_polls = 0
+        self._pool: ServiceLoadBalancer | None = None
+        self._networks_at = 0.0
 
     async def run(self) -> None:
         """Poll until cancelled."""
@@ -87,6 +93,7 @@ class ServiceWatch:
             await asyncio.sleep(INTERVAL_S)
 
     async def check(self, spec: NodeSpec | None) -> None:
+        self._report_networks(spec.cluster.service_load_balancer if spec else None)
         status, found = None, tuple[Check, ...]()
         if spec is not None and holds_service_addresses(spec):
             status = await read_status(spec, self._root)
@@ -94,3 +101,8 @@ class ServiceWatch:
         self._bad_polls = self._bad_polls + 1 if found else 0
         self._report.service_addresses(status)
         self._report.warn("service addresses", found if self._bad_polls >= _GRACE_POLLS else ())
+
+    def _report_networks(self, pool: ServiceLoadBalancer | None) -> None:
+        if pool != self._pool or time.monotonic() >= self._networks_at:
+            self._pool, self._networks_at = pool, time.monotonic() + _NETWORKS_INTERVAL_S
+            self._report.service_networks(usable_networks(pool, self._root) if pool else None)

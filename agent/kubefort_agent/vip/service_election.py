@@ -18,10 +18,11 @@ from kubefort_agent.vip.service_wire import HOLDS, RANK, Peer, identifier
 
 # The candidates have the ranks 0 to 2.
 UNSURE = 3
-"""Added to the rank of a candidate that does not know whether it still has a local endpoint."""
-FORMER = 6
+"""A candidate that does not know whether it still has a local endpoint. None of these is better than another."""
+FORMER = 4
 """A node that is no longer a candidate. It holds the address only while no candidate can."""
-UNABLE = 7
+UNABLE = 5
+"""A node that cannot forward new connections. A holder keeps the address for its open ones while no other can."""
 
 _FAILOVER_PROBES = (0.03,)
 _FIRST_PROBES = (0.1, 0.1, 0.1)
@@ -38,6 +39,8 @@ class Entry:
     Attributes:
         peers: The other nodes that share the address.
         previous: The former holder to which unknown connections are forwarded, or b"".
+        present: False if the node must let go even if no other can take the address.
+        preempt_at: From when this node takes the address from a holder that is sure, but less preferred.
         drain_until: The end of the drain time after the last move from or to this node.
         foreign: The MAC address of another machine that answers for the address, or b"".
     """
@@ -48,7 +51,7 @@ class Entry:
         self.name = identifier(self.address)
         self.peers: tuple[Peer, ...] = ()
         self.rank = UNABLE
-        self.held = self.contested = self.had_holder = self.handed_over = False
+        self.present = self.held = self.contested = self.had_holder = self.handed_over = False
         self.previous = self.foreign = b""
         self.preempt_at = self.drain_until = self.probe_at = self.foreign_since = self.foreign_last = 0.0
         self.probes = 0
@@ -111,16 +114,22 @@ class Election:
             entry.peers = tuple(peers[node] for node in nodes)
         self.entries, self.peers = entries, peers
 
-    def set_ability(self, now: float, entry: Entry, *, able: bool, sure: bool = True) -> None:
-        """Set whether this node can serve the address."""
+    def set_ability(self, now: float, entry: Entry, *, able: bool, sure: bool = True, present: bool = True) -> None:
+        """Set whether this node can forward the address, and whether it can answer for the address at all."""
         candidates, source = entry.config.candidates, self.config.source
-        if not able or not candidates:
+        entry.present = present and bool(candidates)
+        if not able or not entry.present:
             entry.rank = UNABLE
             return
         if entry.rank == UNABLE:
             entry.preempt_at = now + self.config.preempt_delay_s
-        position = min(candidates.index(source), UNSURE - 1) if source in candidates else None
-        entry.rank = FORMER if position is None else position + (0 if sure else UNSURE)
+        elif entry.rank == UNSURE and not entry.held:
+            # A node that was too busy to answer is no better than a holder that answers, and may be busy again.
+            entry.preempt_at = float("inf")
+        if source not in candidates:
+            entry.rank = FORMER
+        else:
+            entry.rank = min(candidates.index(source), UNSURE - 1) if sure else UNSURE
 
     def decide(self, now: float, forwarded: Mapping[bytes, bytes], *, stalled: bool = False) -> Decision:
         """Take and release addresses, and update the claims for each peer.
@@ -141,10 +150,10 @@ class Election:
                 entry.had_holder, entry.foreign, entry.probes, entry.probe_at = True, b"", 0, 0.0
             mine = (entry.rank, self.source)
             if entry.held:
-                beaten = bool(holders) and (stalled or entry.rank == UNABLE or min(holders) < mine)
+                beaten = bool(holders) and (stalled or not entry.present or min(holders) < mine)
                 if holders and not entry.previous:  # A split has healed, and both sides have connections.
                     entry.previous, entry.drain_until = min(holders)[1], now + self.config.drain_s
-                self._keep(now, entry, decision, beaten or (entry.rank == UNABLE and not ready), bool(holders))
+                self._keep(now, entry, decision, beaten or not (entry.present or ready), bool(holders))
             elif entry.rank == UNABLE or (ready and min(ready) < mine):
                 entry.previous, entry.foreign, entry.probes = b"", b"", 0
             elif holders:

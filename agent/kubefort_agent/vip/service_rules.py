@@ -86,7 +86,7 @@ class Rules:
         self._path = run_dir / "services.nft"
         self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
         self._child = self._descriptor = -1
-        self._deadline = 0.0
+        self._deadline, self._timeout = 0.0, _TIMEOUT_S
         self._wanted: tuple[str, dict[bytes, bytes]] = ("", {})
         self._started = self._wanted
         self.forwarded: dict[bytes, bytes] = {}
@@ -95,8 +95,8 @@ class Rules:
     def fileno(self) -> int:
         return self._descriptor
 
-    def want(self, script: str, forwarded: dict[bytes, bytes]) -> None:
-        self._wanted = (script, forwarded)
+    def want(self, script: str, forwarded: dict[bytes, bytes], timeout: float = _TIMEOUT_S) -> None:
+        self._wanted, self._timeout = (script, forwarded), timeout
 
     def step(self, now: float) -> bool:
         """Reap nft, start it if other rules are wanted, and return whether `forwarded` changed."""
@@ -141,7 +141,7 @@ class Rules:
         return True
 
     def _start(self, now: float) -> bool:
-        self._deadline = now + _TIMEOUT_S
+        self._deadline = now + self._timeout
         if not self._nft:
             self._warn("nft is not installed")
             return False

@@ -166,7 +166,7 @@ class Services:
                 gateways[address] = gateway
         if gateways != self._gateways or previous != self._rules.forwarded:
             self._gateways = gateways
-            self._rules.want(ruleset(self.config.addresses, gateways), previous)
+            self._rules.want(ruleset(self.config.addresses, gateways), previous, self.config.unresponsive_s)
             if self._rules.step(now):
                 self._decide_at = 0.0
 
@@ -202,7 +202,7 @@ class Services:
             self._reload(now)
         known = (self._forwarding, self._fresh)
         if (stamp := file_stamp(self._forwarding_path)) != self._forwarding_stamp:
-            self._forwarding_stamp, self._fresh_until = stamp, now + vip_services.FORWARDING_EXPIRES_S
+            self._forwarding_stamp, self._fresh_until = stamp, now + self.config.unresponsive_s
             self._forwarding = vip_services.load_forwarding(self._forwarding_path)
         self._fresh = now < self._fresh_until
         if now >= self._open_at and not self.done:
@@ -237,9 +237,9 @@ class Services:
         for entry in self._election.entries.values():
             address = entry.config.address
             reachable = self._sockets is not None and self._responder(entry) is not None
-            able = reachable and self._stop_at is None and (address in ready or address in unsure)
+            able, present = address in ready or address in unsure, reachable and self._stop_at is None
             sure = address in ready and (self._fresh or not entry.config.local)
-            self._election.set_ability(now, entry, able=able, sure=sure)
+            self._election.set_ability(now, entry, able=able, sure=sure, present=present)
         self.deadline = self._decide_at = 0.0
 
     def _open(self, now: float) -> None:

@@ -37,9 +37,8 @@ def page(overview: Overview) -> str:
     pool = overview.cluster.service_load_balancer if overview.cluster else None
     if pool is None:
         return ""
-    parts = [
-        columns([("Service addresses", f"{', '.join(pool.addresses)} ({len(overview.service_addresses)} in use)")])
-    ]
+    in_use = {each.address for each in overview.service_addresses}
+    parts = [columns([("Service addresses", f"{', '.join(pool.addresses)} ({len(in_use)} in use)")])]
     disconnected = {host.name for host in overview.hosts if not host.connected}
     rows = [
         (

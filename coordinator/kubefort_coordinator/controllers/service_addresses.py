@@ -121,6 +121,7 @@ class _Controller:
         progress.error = next(filter(None, errors), self._refused)
         if services is None or nodes is None:
             return True
+        began = coordinator.monotonic()
         wanted = decide(coordinator, services, nodes, self._endpoints())
         self._watch_endpoints(frozenset(key for key in wanted if wanted[key] and services[key].local))
         self._statuses = [(services[key], wanted[key]) for key in wanted if services[key].ingress != wanted[key]]
@@ -134,14 +135,16 @@ class _Controller:
         self._events = [(services[each.service], each) for each in (*progress.notices, *lasting)]
         self._decided.set()
         settling = any(holders.is_settling(coordinator, address) for address in progress.changed)
-        return settling or len(lasting) < len(self._noticed)
+        waiting = any(began < each.until for each in progress.lapses.values())
+        return settling or waiting or len(lasting) < len(self._noticed)
 
-    def _endpoints(self) -> dict[str, frozenset[str]]:
+    def _endpoints(self) -> dict[str, Endpoints]:
         if self._slices is None or self._slices.items is None:
             return {}
-        found: dict[str, frozenset[str]] = dict.fromkeys(self._local, frozenset())
+        found = {key: Endpoints(key) for key in self._local}
         for each in self._slices.items.values():
-            found[each.service] |= each.nodes
+            known = found[each.service]
+            found[each.service] = Endpoints(each.service, known.ready | each.ready, known.unready | each.unready)
         return found
 
     def _watch_endpoints(self, local: frozenset[str]) -> None:
@@ -157,7 +160,7 @@ class _Controller:
 
             def summarize(found: Object) -> Endpoints | None:
                 summary = api.endpoints_of(found)
-                return summary if summary.service in local and summary.nodes else None
+                return summary if summary.service in local and (summary.ready or summary.unready) else None
 
             slices = self._slices = Mirror(api.SLICE_PATHS, summarize, self._wake.set, labels)
             self._start("slices", lambda: slices.run(self._coordinator.kubernetes))

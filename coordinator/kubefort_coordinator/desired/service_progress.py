@@ -16,6 +16,14 @@ class Notice:
     message: str
 
 
+@dataclass(frozen=True)
+class Lapse:
+    """A Node that is not Ready, or is `ready` again. The change counts from `until`, in monotonic seconds."""
+
+    ready: bool
+    until: float
+
+
 @dataclass
 class ServiceProgress:
     """The result of the last pass.
@@ -26,6 +34,7 @@ class ServiceProgress:
         notices: Why Services lack an address.
         unwritten: The number of Services whose status is not up to date.
         changed: Address → when its candidates last changed, in monotonic seconds.
+        lapses: The nodes whose readiness is in doubt, by name.
         error: Why changes to Services are not followed at the moment, or "".
     """
 
@@ -34,4 +43,5 @@ class ServiceProgress:
     notices: tuple[Notice, ...] = ()
     unwritten: int = 0
     changed: dict[str, float] = field(default_factory=dict)
+    lapses: dict[str, Lapse] = field(default_factory=dict)
     error: str = ""

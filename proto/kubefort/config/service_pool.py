@@ -27,6 +27,8 @@ def pool_problems(
         yield Problem(f"{_PATH}.vrid", f"{pool.vrid} must be between 1 and 255")
     elif cluster.vip is not None and pool.vrid == cluster.vip.vrid:
         yield Problem(f"{_PATH}.vrid", f"{pool.vrid} is also vip.vrid; choose a different number")
+    if not 0 <= pool.node_grace_seconds <= 3600:
+        yield Problem(f"{_PATH}.nodeGraceSeconds", f"{pool.node_grace_seconds} must be between 0 and 3600")
     if pool.interface and not re.fullmatch(r"[^\s/:]{1,15}", pool.interface):
         yield Problem(f"{_PATH}.interface", f'"{pool.interface}" is not a valid interface name')
     if not is_label_key(pool.load_balancer_class):

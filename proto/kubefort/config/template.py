@@ -46,6 +46,7 @@ serviceLoadBalancer: null
 #   vrid: 52                              # 1 to 255, unique in the network
 #   loadBalancerClass: kubefort.io/vrrp
 #   requireClass: false                   # if true, Services without a class are left to another load balancer
+#   nodeGraceSeconds: 60                  # how long a node that is not Ready keeps its addresses
 
 # Pod and Service subnets: one each, or one IPv4 and one IPv6. Each host gets a /24 (IPv6: /64) of the pod subnet.
 podSubnets: [10.244.0.0/16]

@@ -70,6 +70,15 @@ def is_address(text: str) -> bool:
     return "%" not in text
 
 
+def is_network(text: str) -> bool:
+    """Return whether `text` is a CIDR without a zone and without host bits."""
+    try:
+        ipaddress.ip_network(text)
+    except ValueError:
+        return False
+    return "%" not in text
+
+
 def require_address(text: str, what: str) -> str:
     """Return `text` if it is an IP address. Raises InvalidInput otherwise."""
     if not is_address(text):

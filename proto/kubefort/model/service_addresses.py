@@ -13,6 +13,9 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 DEFAULT_CLASS = "kubefort.io/vrrp"
 ADDRESSES_ANNOTATION = "kubefort.io/load-balancer-ips"
 """Requests addresses for a Service: one for each IP family, separated by a comma."""
+SHARING_ANNOTATION = "kubefort.io/allow-shared-ip"
+"""Services with the same value may share an address, if their ports differ."""
+ALL_NETWORKS = ("0.0.0.0/0", "::/0")
 MAX_CANDIDATES = 3
 MAX_POOL = 4096
 """The most addresses in a pool. It bounds the coordinator state, a spec, and a host's report."""
@@ -27,6 +30,8 @@ class ServiceLoadBalancer(Document, frozen=True):
         interface: The interface that gets the addresses. It defaults to the one in their network.
         load_balancer_class: Services with this `spec.loadBalancerClass` are served.
         require_class: Whether Services without a class are left to another load balancer.
+        node_grace_seconds: How long a Node that is not Ready keeps its addresses, and how long it must be Ready again
+            before it gets more.
     """
 
     addresses: tuple[str, ...]
@@ -34,6 +39,7 @@ class ServiceLoadBalancer(Document, frozen=True):
     interface: str = ""
     load_balancer_class: str = DEFAULT_CLASS
     require_class: bool = False
+    node_grace_seconds: int = 60
 
 
 class ServiceAddress(Document, frozen=True):
@@ -42,11 +48,12 @@ class ServiceAddress(Document, frozen=True):
     Attributes:
         address: Without a prefix length.
         service: As namespace/name.
+        shared_with: The other Services that have the address.
         candidates: At most MAX_CANDIDATES nodes, the preferred holder first. If empty, no node may hold the address.
         revision: Rises whenever the candidates change.
         health_check_node_port: kube-proxy's health check for the Service, or 0 unless externalTrafficPolicy is Local.
         draining: Former candidates that may still hold the address or its connections. They hand it over.
-        former: The preferred holder before the last move, while it is in service. It stays a candidate or draining.
+        former: The holder before the last move, while it is in service. It stays a candidate or draining.
     """
 
     address: str
@@ -56,6 +63,11 @@ class ServiceAddress(Document, frozen=True):
     health_check_node_port: int = 0
     draining: tuple[str, ...] = ()
     former: str = ""
+    shared_with: tuple[str, ...] = ()
+
+    @property
+    def services(self) -> tuple[str, ...]:
+        return (self.service, *self.shared_with)
 
 
 class AddressRange(NamedTuple):

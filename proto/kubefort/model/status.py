@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address
+from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address, is_network
 from kubefort.model.document import Document
 from kubefort.model.service_addresses import MAX_POOL
 from kubefort.model.text import printable_lines
@@ -165,6 +165,7 @@ class NodeStatus(AgentReport, frozen=True):
         warnings: Problems that do not make the host unhealthy yet.
         kubelet: Reported only while a host waits to be adopted.
         service_addresses: None if the spec has no Service addresses, or if kubefort-vip does not respond.
+        service_networks: The CIDRs in which the host can hold addresses of the pool, or None without a pool.
         booted: The Unix time at which the boot with the ID `boot_id` began, or 0 if it is unknown.
         reboot_required: Each reason why the host requires a reboot, or None if that is not known yet.
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
@@ -183,6 +184,7 @@ class NodeStatus(AgentReport, frozen=True):
     runtime: RuntimeStatus | None = None
     kubelet: KubeletFiles | None = None
     service_addresses: ServiceAddressStatus | None = None
+    service_networks: Annotated[tuple[str, ...] | None, Limit(items=256, valid=is_network, expected="a CIDR")] = None
     boot_id: Word = ""
     booted: float = 0.0
     reboot_required: tuple[str, ...] | None = None

@@ -19,8 +19,6 @@ CONFIG_PATH = Path("/etc/kubefort/vip-services.json")
 SOCKET_PATH = vip.SOCKET_PATH.with_name("services.sock")
 FORWARDING_PATH = vip.SOCKET_PATH.with_name("forwarding.json")
 """In /run, so that it does not outlive the kernel's rules that it describes."""
-FORWARDING_EXPIRES_S = 15.0
-"""The agent touches the Forwarding file more often than this. Otherwise the endpoints of Local Services are unknown."""
 
 
 class SharedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
@@ -51,6 +49,8 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         second_address: The host's address in the other IP family, to which peers forward connections of that family.
         drain_s: How long a former holder reports an address as draining.
         preempt_delay_s: How long a host that returns waits before it takes its addresses back.
+        unresponsive_s: How long nft may run, and how long the agent may leave the Forwarding file untouched before the
+            endpoints of Local Services are unknown.
     """
 
     interface: str
@@ -62,6 +62,7 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     interval_ms: int = 100
     drain_s: float = 30.0
     preempt_delay_s: float = 5.0
+    unresponsive_s: float = 10.0
 
     def __post_init__(self) -> None:
         _require_interface(self.interface)

@@ -103,6 +103,15 @@ def test_a_requested_address_goes_to_the_first_service_that_asks(operator: Opera
     operator.kubectl("delete", "service", "second")
 
 
+def test_services_with_different_ports_share_a_requested_address(operator: Operator) -> None:
+    address = services.address_of(operator, "requested")
+    services.apply(operator, service("sharing", loadBalancerIP=address, ports=[{"port": 81, "targetPort": 8080}]))
+    assert services.address_of(operator, "sharing") == address
+    services.wait_for_page(operator, address, port=81)
+    operator.kubectl("delete", "service", "sharing")
+    services.wait_for_page(operator, address)
+
+
 def test_a_service_of_another_class_is_left_alone(operator: Operator) -> None:
     services.apply(operator, service("foreign", loadBalancerClass="example.com/other"))
     services.apply(operator, service("classy", loadBalancerClass="kubefort.io/vrrp"))
@@ -163,6 +172,11 @@ def test_the_local_policy_follows_the_pod_and_keeps_the_client_address(operator:
         operator.retry(f"{host.name} holds {address}", lambda h=host: services.holder(operator, address) == h.name, 60)
         assert services.fetch(address, "/cgi-bin/client") == client
     assert services.fetch(services.address_of(operator), "/cgi-bin/client") != client
+    operator.retry("the old pod is gone", lambda: len(operator.get("pods", "--selector=app=local")["items"]) == 1, 60)
+    # The only pod fails its readiness probe. No node is better, so the address stays.
+    operator.kubectl("exec", "deployment/local", "--", "rm", "/tmp/www/index.html")
+    operator.retry("a finding of kfctl doctor", lambda: health.NO_ELIGIBLE_NODE in findings(operator, "local"), 60)
+    assert reported_holders(operator)[address] == [operator.workers[-1].name]
     operator.kubectl("delete", "deployment/local", "service/local")
 
 

@@ -11,7 +11,7 @@ import pytest
 from kubefort_agent.host.conntrack import destinations_in_use
 
 from tests.support.netns.hosts import Lab, sh, wait_for
-from tests.support.netns.services import PORT, Cluster, entries, pool
+from tests.support.netns.services import PORT, Cluster, Node, entries, pool
 from tests.support.netns.switch import inside
 from tests.support.netns.traffic import traffic
 
@@ -151,7 +151,7 @@ def test_an_address_of_another_machine_is_not_taken(lab: Lab) -> None:
 
 
 @slow
-def test_a_node_that_cannot_forward_takes_nothing(lab: Lab) -> None:
+def test_a_node_that_cannot_forward_takes_nothing_and_keeps_what_no_other_can_take(lab: Lab) -> None:
     cluster = Cluster(lab, 2, pool(1))
     one, two = cluster.nodes
     (one.host.run_dir / "forwarding.json").unlink()
@@ -159,9 +159,33 @@ def test_a_node_that_cannot_forward_takes_nothing(lab: Lab) -> None:
         node.start()
     cluster.wait_holder(two)
     two.forwards([])
-    wait_for(lambda: not two.held(), "the release")
+    wait_for(lambda: two.status()["unable"], "the holder cannot forward either")
     time.sleep(1)
-    assert (one.held(), one.status()["unable"]) == (set(), cluster.addresses)
+    assert (one.held(), one.status()["unable"], two.held()) == (set(), cluster.addresses, set(cluster.addresses))
+    assert cluster.answers(cluster.addresses[0])
+
+
+@slow
+def test_a_late_agent_costs_one_move_and_no_connection(lab: Lab) -> None:
+    cluster = Cluster(lab, 2, pool(1)).start()
+    one, two = cluster.nodes
+    running = traffic(cluster.client, cluster.addresses[0])
+
+    def second_holds(*reporting: Node) -> bool:
+        for node in reporting:
+            node.forwards(cluster.addresses)
+        return bool(two.held()) and not one.held()
+
+    for node in cluster.nodes:
+        node.write(entries(cluster.addresses, one, two, local=True), unresponsive_s=1.5)
+    time.sleep(1)
+    one.forwards(cluster.addresses)
+    wait_for(lambda: second_holds(two), "the node whose agent reports takes the address")
+    for reporting in ((one, two), (two,), ()):
+        for _ in range(10):
+            assert second_holds(*reporting)
+            time.sleep(0.25)
+    assert json.loads(running.communicate("\n", timeout=30)[0])["errors"] == []
 
 
 def test_only_the_service_port_is_open_and_the_api_address_is_not_disturbed(lab: Lab) -> None:

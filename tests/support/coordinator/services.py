@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import yaml
 from kubefort.model.cluster import Cluster
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.status import Facts, NodeStatus, ServiceAddressStatus
@@ -14,6 +15,11 @@ from msgspec.structs import replace
 
 POOL = ServiceLoadBalancer(("192.0.2.200-192.0.2.203",))
 NODES = {"cp1": "192.0.2.1", "w1": "192.0.2.2", "w2": "192.0.2.3", "w3": "192.0.2.4", "w4": "192.0.2.5"}
+
+
+def case(name: str) -> list[dict[str, Any]]:
+    """Return the documents of a file in tests/data/services."""
+    return list(yaml.safe_load_all((Path(__file__).parents[2] / "data/services" / name).read_text()))
 
 
 def with_pool(directory: Path) -> Coordinator:
@@ -38,12 +44,11 @@ def set_pool(coordinator: Coordinator, pool: ServiceLoadBalancer | None) -> None
     coordinator.publisher.update_cluster(cluster=replace(cluster, service_load_balancer=pool))
 
 
-def report(coordinator: Coordinator, name: str, **fields: Any) -> None:
+def report(coordinator: Coordinator, name: str, networks: tuple[str, ...] | None = None, **fields: Any) -> None:
     """Make a host report that it has converged, with these fields of ServiceAddressStatus."""
     facts, generation = coordinator.records.require_host(name).facts, coordinator.publisher.generation(name)
-    coordinator.sessions.status(
-        name, NodeStatus(generation, True, facts, service_addresses=ServiceAddressStatus(**fields))
-    )
+    status = NodeStatus(generation, True, facts, service_addresses=ServiceAddressStatus(**fields))
+    coordinator.sessions.status(name, replace(status, service_networks=networks))
 
 
 def candidates(coordinator: Coordinator, service: str) -> list[str]:

@@ -93,6 +93,38 @@ def test_a_node_that_is_unsure_of_its_endpoint_holds_only_as_a_last_resort() -> 
     assert network.run(1)[-1] == [A]
 
 
+def test_the_address_stays_while_no_node_is_doing_better() -> None:
+    network = Network()
+    network.able(A, sure=False)
+    assert network.run(1)[-1] == [B]
+    for node, able, sure in ((A, True, True), (A, True, False), (C, True, False), (B, True, False), (B, True, True)):
+        network.able(node, able, sure)
+        assert all(holders == [B] for holders in network.run(10))
+    for node in (A, C, B):
+        network.able(node, False)
+        assert all(holders == [B] for holders in network.run(10))
+    network.able(C)
+    assert network.run(1)[-1] == [C]
+
+
+def test_a_node_that_was_busy_takes_the_address_back_if_the_coordinator_changes_the_candidates() -> None:
+    network = Network()
+    for sure in (False, True):
+        network.able(A, sure=sure)
+        assert network.run(10)[-1] == [B]
+    network.nodes[A].configure(config(A, (A, C, B), 1))
+    network.able(A)
+    assert network.run(1)[-1] == [A]
+
+
+def test_an_address_without_candidates_is_released() -> None:
+    network = Network()
+    network.nodes[A].configure(config(A, (), 1))
+    network.able(A)
+    network.nodes[A].decide(network.now, {})
+    assert network.holders() == []
+
+
 @pytest.mark.parametrize("addresses", [(A, B), ("fd00::1", "fd00::2")])
 def test_many_claims_fit_the_mtu_survive_loss_and_then_cost_one_header(addresses: tuple[str, str]) -> None:
     one, two = map(pack, addresses)

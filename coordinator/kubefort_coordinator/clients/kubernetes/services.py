@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 
 from kubefort.model.document import Object
-from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, parse_address
+from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, SHARING_ANNOTATION, parse_address
 
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient, readiness
 from kubefort_coordinator.clients.kubernetes.paths import KNOWN, object_path
@@ -21,7 +21,17 @@ EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
 SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.io/v1beta1/endpointslices")
 """Kubernetes 1.20 has only the second."""
 
-_METALLB = ("metallb.io/", "metallb.universe.tf/")
+_REQUESTS = (
+    ADDRESSES_ANNOTATION,
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "kube-vip.io/loadbalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+)
+_SHARING = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip")
+_CLAIMS = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/vipHost")
+"""The prefixes of annotations that give a Service to another load balancer, unless they are in the lists above."""
 _UNPROXIED = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
 _MAX_TEXT, _MAX_INGRESS = 200, 16
 
@@ -37,10 +47,14 @@ class Service:
         families: IP versions, the primary one first.
         needs_all: Whether ipFamilyPolicy is RequireDualStack.
         requested, requested_ip: The annotation and spec.loadBalancerIP, not validated.
+        requested_in: The name of that annotation, which can be another load balancer's.
+        sharing_key: Services with the same key may share an address.
+        ports: Each as protocol and number.
+        selector: The labels of its pods.
         local: Whether externalTrafficPolicy is Local.
         ingress: The addresses in the status. An entry that has only a host name is "".
         own_status: Whether Kubefort wrote that status.
-        metallb: Whether it has one of MetalLB's annotations.
+        claimed_in: An annotation that gives it to another load balancer, or "".
         unproxied: The label that makes kube-proxy ignore it, or "".
     """
 
@@ -54,20 +68,35 @@ class Service:
     needs_all: bool = False
     requested: str = ""
     requested_ip: str = ""
+    requested_in: str = ADDRESSES_ANNOTATION
+    sharing_key: str = ""
+    ports: frozenset[tuple[str, int]] = frozenset()
+    selector: frozenset[tuple[str, str]] = frozenset()
     local: bool = False
     health_check_node_port: int = 0
     ingress: tuple[str, ...] = ()
     own_status: bool = False
-    metallb: bool = False
+    claimed_in: str = ""
     unproxied: str = ""
+
+    @property
+    def namespace(self) -> str:
+        return self.key.partition("/")[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:
-    """The nodes on which one EndpointSlice of a Service has a ready endpoint."""
+    """The nodes on which a Service has endpoints.
+
+    Attributes:
+        ready: The nodes with a ready endpoint.
+        unready: The nodes with a pod that may still have connections: it fails its readiness probe, or is terminating
+            and still serves.
+    """
 
     service: str
-    nodes: frozenset[str]
+    ready: frozenset[str] = frozenset()
+    unready: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +119,8 @@ def service_of(found: Object) -> Service | None:
     # Kubernetes 1.20 has no ipFamilies.
     families = spec.get("ipFamilies") or ("IPv6" if ":" in spec.get("clusterIP", "") else "IPv4",)
     local = spec.get("externalTrafficPolicy") == "Local"
+    requested_in = next((name for name in _REQUESTS if annotations.get(name, "").strip()), ADDRESSES_ANNOTATION)
+    claims = (name for name in sorted(annotations) if name.startswith(_CLAIMS) and name not in _REQUESTS + _SHARING)
     return Service(
         key=key_of(found),
         uid=metadata.get("uid", ""),
@@ -99,13 +130,17 @@ def service_of(found: Object) -> Service | None:
         load_balancer_class=spec.get("loadBalancerClass") or "",
         families=tuple(dict.fromkeys(6 if each == "IPv6" else 4 for each in families)),
         needs_all=spec.get("ipFamilyPolicy") == "RequireDualStack",
-        requested=annotations.get(ADDRESSES_ANNOTATION, "").strip()[:_MAX_TEXT],
+        requested=annotations.get(requested_in, "").strip()[:_MAX_TEXT],
         requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
+        requested_in=requested_in,
+        sharing_key=next(filter(None, map(annotations.get, _SHARING)), "")[:_MAX_TEXT],
+        ports=frozenset((each.get("protocol", "TCP"), each["port"]) for each in spec.get("ports") or ()),
+        selector=frozenset((spec.get("selector") or {}).items()),
         local=local,
         health_check_node_port=spec.get("healthCheckNodePort", 0) if local else 0,
         ingress=tuple(_canonical(each.get("ip", "")) for each in ingress[:_MAX_INGRESS]),
         own_status=own_status,
-        metallb=any(name.startswith(_METALLB) for name in annotations),
+        claimed_in=next(claims, ""),
         unproxied=next((name for name in _UNPROXIED if name in (metadata.get("labels") or {})), ""),
     )
 
@@ -125,11 +160,16 @@ def _canonical(text: str) -> str:
 
 def endpoints_of(found: Object) -> Endpoints:
     """Summarize an EndpointSlice. An endpoint without a condition is ready, as the API defines."""
-    metadata = found["metadata"]
-    ready = (each for each in found.get("endpoints") or () if (each.get("conditions") or {}).get("ready") is not False)
-    nodes = (each.get("nodeName") or (each.get("topology") or {}).get("kubernetes.io/hostname") for each in ready)
+    metadata, ready, unready = found["metadata"], set[str](), set[str]()
+    for each in found.get("endpoints") or ():
+        conditions = each.get("conditions") or {}
+        if node := each.get("nodeName") or (each.get("topology") or {}).get("kubernetes.io/hostname"):
+            if conditions.get("ready") is not False:
+                ready.add(node)
+            elif conditions.get("serving") or not conditions.get("terminating"):
+                unready.add(node)
     name = (metadata.get("labels") or {}).get(SERVICE_NAME, "")
-    return Endpoints(f"{metadata['namespace']}/{name}", frozenset(filter(None, nodes)))
+    return Endpoints(f"{metadata['namespace']}/{name}", frozenset(ready), frozenset(unready))
 
 
 def node_of(found: Object) -> NodeState:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from kubefort.model import health
 from kubefort.model.service_addresses import (
     ADDRESSES_ANNOTATION,
+    SHARING_ANNOTATION,
     ServiceLoadBalancer,
     parse_address,
     usable_addresses,
@@ -27,10 +28,12 @@ class Allocation:
 
     Attributes:
         addresses: Service → what its status must list. A Service that is not Kubefort's to change is missing.
+        owners: Address → the Services that have it, the one that had it first at the front.
         notices: Why Services lack an address.
     """
 
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    owners: dict[str, list[Service]] = field(default_factory=dict)
     notices: list[Notice] = field(default_factory=list)
 
 
@@ -42,7 +45,7 @@ def allocate(
 ) -> Allocation:
     """Give out the pool's addresses, to older Services first.
 
-    `recorded` maps each address to the Service that had it. `reserved` addresses belong to hosts or to the API.
+    `recorded` maps each address to the Service that had it first. `reserved` addresses belong to hosts or to the API.
     """
     usable = dict.fromkeys(each for each in usable_addresses(pool.addresses if pool else ()) if each not in reserved)
     result, wants = Allocation(), list[_Want]()
@@ -51,7 +54,8 @@ def allocate(
         own = service.own_status or (
             bool(service.ingress) and all(recorded.get(each) == service.key for each in service.ingress)
         )
-        if pool is not None and _is_served(pool, service, own or all(each in usable for each in service.ingress)):
+        left = _why_left(pool, service, usable, own) if pool is not None and service.balanced else ""
+        if left is None:
             result.addresses[service.key] = ()
             try:
                 wants.append(_Want(service, _requests(service)))
@@ -61,16 +65,42 @@ def allocate(
             result.addresses[service.key] = ()
         else:
             foreign.update(service.ingress)
+            if left:
+                result.notices.append(Notice(service.key, health.LEFT_TO_OTHER, left))
     _Allocator(usable, recorded, foreign).run(wants, result)
     return result
 
 
-def _is_served(pool: ServiceLoadBalancer, service: Service, may_write_status: bool) -> bool:
-    if not service.balanced:
+def _why_left(pool: ServiceLoadBalancer, service: Service, usable: Collection[str], own: bool) -> str | None:
+    """Return None if Kubefort serves the Service. Otherwise return what to report, or "" if all is as configured.
+
+    Nothing shows whether another load balancer is still installed, so only the operator can end its claim.
+    """
+    if service.load_balancer_class == pool.load_balancer_class:
+        return None
+    if service.load_balancer_class or pool.require_class:
+        if not any(each in usable for each in service.ingress):
+            return ""
+        why = f"its address is in Kubefort's pool, but its loadBalancerClass is not {pool.load_balancer_class}"
+        remedy = "create the Service again with that class"
+    elif service.claimed_in:
+        why, remedy = f"it has the annotation {service.claimed_in}", "remove the annotation"
+    elif not own and not all(each in usable for each in service.ingress):
+        why = "its status has an address outside Kubefort's pool"
+        remedy = "add the address to serviceLoadBalancer.addresses, or create the Service again"
+    elif service.requested_in != ADDRESSES_ANNOTATION and not _all_usable(service.requested, usable):
+        why = f"its annotation {service.requested_in} requests an address outside Kubefort's pool"
+        remedy = "add the address to serviceLoadBalancer.addresses, or remove the annotation"
+    else:
+        return None
+    return f"it is left to another load balancer, because {why}; if that load balancer is gone, {remedy}"
+
+
+def _all_usable(requested: str, usable: Collection[str]) -> bool:
+    try:
+        return all(str(parse_address(each)) in usable for each in requested.split(","))
+    except ValueError:
         return False
-    if service.load_balancer_class:
-        return service.load_balancer_class == pool.load_balancer_class
-    return may_write_status and not pool.require_class and not service.metallb
 
 
 def _requests(service: Service) -> dict[int, str]:
@@ -83,7 +113,7 @@ def _requests(service: Service) -> dict[int, str]:
         try:
             address = parse_address(text)
         except ValueError:
-            where = f"spec.loadBalancerIP or the annotation {ADDRESSES_ANNOTATION}"
+            where = f"spec.loadBalancerIP or the annotation {service.requested_in}"
             raise ValueError(f"{text[:60]!a} in {where} is not an IP address") from None
         if address.version not in service.families:
             raise ValueError(f"{address} is requested, but spec.ipFamilies does not include IPv{address.version}")
@@ -107,10 +137,31 @@ class _Want:
         return [family for family in self.service.families if family not in self.got]
 
 
+def _why_not_shared(one: _Want, other: _Want, address: str) -> str:
+    """Return why two Services cannot share an address, or "" if they can.
+
+    Both must ask for it, or a tenant could open ports on another's address. With Local, one node must suit both.
+    """
+    first, second = one.service, other.service
+    neighbours = first.namespace == second.namespace
+    same_request = neighbours and address in one.requests.values() and address in other.requests.values()
+    if not same_request and not (first.sharing_key and first.sharing_key == second.sharing_key):
+        return f"to share it, give both the annotation {SHARING_ANNOTATION} with the same value"
+    if not first.ports.isdisjoint(second.ports):
+        protocol, port = min(first.ports & second.ports)
+        return f"both have the port {port}/{protocol}"
+    same_pods = neighbours and first.selector and first.selector == second.selector
+    if first.local != second.local or (first.local and not same_pods):
+        return "to share it, both need the same externalTrafficPolicy, and with Local the same namespace and selector"
+    return ""
+
+
 class _Allocator:
     def __init__(self, usable: Mapping[str, None], recorded: Mapping[str, str], foreign: set[str]) -> None:
         self._usable, self._recorded, self._foreign = usable, recorded, foreign
         self._free = dict(usable)
+        self._owners: dict[str, list[_Want]] = {}
+        self._by_sharing_key: dict[tuple[str, int], dict[str, None]] = {}
         self._families = {_family(each) for each in usable}
         self._unrequested: dict[int, list[str]] = {4: [], 6: []}
 
@@ -134,25 +185,36 @@ class _Allocator:
             result.notices += self._complete(want)
             got = (want.got[family] for family in want.service.families if family in want.got)
             result.addresses[want.service.key] = tuple(got)
+        result.owners = {address: [each.service for each in owners] for address, owners in self._owners.items()}
 
     def _take(self, want: _Want, addresses: Iterable[str]) -> None:
         for address in addresses:
             family = _family(address)
-            if address in self._free and family in want.missing and want.requests.get(family, address) == address:
+            if family in want.missing and want.requests.get(family, address) == address and self._fits(want, address):
                 want.got[family] = address
-                del self._free[address]
+                self._free.pop(address, None)
+                self._owners.setdefault(address, []).append(want)
+                if want.service.sharing_key:
+                    self._by_sharing_key.setdefault((want.service.sharing_key, family), {})[address] = None
+
+    def _fits(self, want: _Want, address: str) -> bool:
+        return address in self._free or (address in self._owners and not self._objection(want, address))
+
+    def _objection(self, want: _Want, address: str) -> str:
+        return next(filter(None, (_why_not_shared(want, each, address) for each in self._owners.get(address, ()))), "")
 
     def _complete(self, want: _Want) -> Iterator[Notice]:
         """Give a Service the addresses that it lacks. With RequireDualStack, it gets all of them or none."""
         service = want.service
-        chosen = {family: want.requests.get(family) or self._next(family) for family in want.missing}
-        failed = [family for family, address in chosen.items() if address not in self._free]
+        chosen = {family: want.requests.get(family) or self._next(want, family) for family in want.missing}
+        failed = [family for family, address in chosen.items() if not self._fits(want, address)]
         if not (failed and service.needs_all):
             self._take(want, chosen.values())
         for family in failed:
             if address := want.requests.get(family):
                 if address in self._usable:
-                    yield Notice(service.key, health.ADDRESS_IN_USE, f"{address} is in use by another Service")
+                    parts = (f"{address} is in use by another Service", self._objection(want, address))
+                    yield Notice(service.key, health.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
                 else:
                     yield Notice(service.key, health.ADDRESS_NOT_IN_POOL, f"{address} is not an address of the pool")
             elif family in self._families:
@@ -160,8 +222,11 @@ class _Allocator:
             elif service.needs_all or not want.got:
                 yield Notice(service.key, health.POOL_EXHAUSTED, f"the pool has no IPv{family} addresses")
 
-    def _next(self, family: int) -> str:
-        """Return the first free address that no Service requests, or ""."""
+    def _next(self, want: _Want, family: int) -> str:
+        """Return an address that the Service can share, or the first free one that no Service requests, or ""."""
+        for address in self._by_sharing_key.get((want.service.sharing_key, family), ()):
+            if self._fits(want, address):
+                return address
         stack = self._unrequested[family]
         while stack and stack[-1] not in self._free:
             stack.pop()

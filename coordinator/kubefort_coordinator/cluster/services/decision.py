@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import functools
+import ipaddress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.service_addresses import MAX_CANDIDATES, ServiceAddress, ServiceLoadBalancer, in_pool
+from kubefort.model.service_addresses import ALL_NETWORKS, MAX_CANDIDATES, ServiceAddress, ServiceLoadBalancer, in_pool
 from msgspec.structs import replace
 
-from kubefort_coordinator.clients.kubernetes.services import NodeState, Service
+from kubefort_coordinator.clients.kubernetes.services import Endpoints, NodeState, Service
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.cluster.services.allocation import allocate
 from kubefort_coordinator.cluster.services.placement import Demand, Member, place
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
 from kubefort_coordinator.desired.service_addresses import by_node, in_term
+from kubefort_coordinator.desired.service_progress import Lapse
 from kubefort_coordinator.state.records import HostRecord, ServicesRecord
 
 
@@ -36,36 +39,44 @@ def decide(
     coordinator: Coordinator,
     services: Mapping[str, Service],
     nodes: Mapping[str, NodeState],
-    endpoints: Mapping[str, frozenset[str]],
+    endpoints: Mapping[str, Endpoints],
 ) -> dict[str, tuple[str, ...]]:
     """Run one pass, and return Service → the addresses that its status must list.
 
-    `endpoints` has the nodes with a ready endpoint for each Local Service. If it lacks one, they are not known yet.
+    `endpoints` has the endpoints of each Local Service. If it lacks one, they are not known yet.
     """
     record, hosts = coordinator.records.require_cluster(), coordinator.records.hosts()
     pool, old = record.cluster.service_load_balancer, {e.address: e for e in coordinator.records.service_addresses()}
     reserved = {address for host in hosts for address in (host.address, second_address(record.cluster, host) or "")}
     allocation = allocate(pool, services.values(), {each.address: each.service for each in old.values()}, reserved)
-    owners = {address: services[key] for key, addresses in allocation.addresses.items() for address in addresses}
+    owners = {each: allocation.owners[each][0] for addresses in allocation.addresses.values() for each in addresses}
     before = {address: old.get(address) or ServiceAddress(address, owner.key) for address, owner in owners.items()}
     trusted = {host.address: host for host in hosts if host.stage == "node" and host.key_hashes and not host.leaving}
+    reports, new = holders.Reports(coordinator), list[ServiceAddress]()
+    _track_lapses(coordinator, trusted.values(), nodes, by_node(old.values()))
+    members = [*_members(coordinator, trusted, nodes, reports)]
+    in_network = _networks(coordinator, members)
     demands = [
-        Demand(address, before[address].candidates, endpoints[owner.key] if owner.local else None)
+        _demand(before[address], in_network(address), endpoints[owner.key] if owner.local else None)
         for address, owner in owners.items()
         if not owner.local or owner.key in endpoints
     ]
-    members = [*_members(coordinator, trusted, nodes)]
     placed, staying = place(members, demands), {each.address for each in members if each.ready and not each.leaving}
-    reports, new = holders.Reports(coordinator), list[ServiceAddress]()
     for address, owner in owners.items():
-        entry = replace(before[address], service=owner.key, health_check_node_port=owner.health_check_node_port)
+        entry = replace(
+            before[address],
+            service=owner.key,
+            shared_with=tuple(sorted(each.key for each in allocation.owners[address][1:])),
+            health_check_node_port=owner.health_check_node_port,
+        )
         candidates = placed.get(address, entry.candidates)
         if candidates != entry.candidates or address not in old:
             coordinator.services.changed[address] = coordinator.monotonic()
             # The time keeps the revision rising if the address was free in between, or the state was restored.
             entry = replace(entry, revision=max(entry.revision + 1, int(coordinator.clock())))
         # The holder forwards connections only to a node that shares the address, and they can last for days.
-        former = entry.candidates[0] if entry.candidates and entry.candidates[:1] != candidates[:1] else entry.former
+        holder = reports.holder(entry)
+        former = holder if holder and candidates != entry.candidates and holder not in candidates[:1] else entry.former
         former = former if former in staying else ""
         settling = holders.is_settling(coordinator, address)
         dropped = (node for node in (*entry.candidates, *entry.draining) if node in trusted and node not in candidates)
@@ -89,17 +100,69 @@ def _order(entry: ServiceAddress) -> tuple[bool, int, str]:
     return ":" in entry.address, len(entry.address), entry.address
 
 
+def _demand(entry: ServiceAddress, in_network: frozenset[str] | None, endpoints: Endpoints | None) -> Demand:
+    if endpoints is None:
+        return Demand(entry.address, entry.candidates, in_network)
+    nodes = endpoints.ready if in_network is None else endpoints.ready & in_network
+    return Demand(entry.address, entry.candidates, nodes, endpoints.unready)
+
+
+def _networks(coordinator: Coordinator, members: Iterable[Member]) -> Callable[[str], frozenset[str] | None]:
+    """Return a function from an address to the names of the nodes that are in its network, or have not said.
+
+    Its result is None if there are none. Any nodes are the candidates then, and report why they cannot hold it.
+    """
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for member in members:
+        status = coordinator.sessions.session(member.name).status
+        networks = status.service_networks if status else None
+        groups.setdefault(ALL_NETWORKS if networks is None else networks, []).append(member.name)
+    parsed = {group: [ipaddress.ip_network(each) for each in group] for group in groups}
+
+    @functools.cache
+    def names(*chosen: tuple[str, ...]) -> frozenset[str] | None:
+        return frozenset(name for group in chosen for name in groups[group]) or None
+
+    def in_network(text: str) -> frozenset[str] | None:
+        address = ipaddress.ip_address(text)
+        return names(*(group for group in groups if any(address in each for each in parsed[group])))
+
+    return in_network
+
+
+def _track_lapses(
+    coordinator: Coordinator, hosts: Iterable[HostRecord], nodes: Mapping[str, NodeState], in_use: Collection[str]
+) -> None:
+    """Follow each node with addresses from when it is not Ready until it has been Ready for the grace period."""
+    pool, now = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.monotonic()
+    until = now + (pool.node_grace_seconds if pool else 0)
+    # If no node is Ready, the fault is the API's. The first node that recovers is no better than the others.
+    none_ready = not any(each.ready for each in nodes.values())
+    lapses: dict[str, Lapse] = {}
+    for host in hosts:
+        node, lapse = nodes.get(host.name), coordinator.services.lapses.get(host.name)
+        if node is None or host.cordon is not None or (lapse is None and (node.ready or host.address not in in_use)):
+            continue
+        if lapse is None or lapse.ready != node.ready or none_ready:
+            lapse = Lapse(node.ready, until)
+        if not lapse.ready or now < lapse.until:
+            lapses[host.name] = lapse
+    coordinator.services.lapses = lapses
+
+
 def _members(
-    coordinator: Coordinator, hosts: Mapping[str, HostRecord], nodes: Mapping[str, NodeState]
+    coordinator: Coordinator, hosts: Mapping[str, HostRecord], nodes: Mapping[str, NodeState], reports: holders.Reports
 ) -> Iterator[Member]:
-    now = coordinator.clock()
+    now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
     for host in hosts.values():
-        node = nodes.get(host.name, NodeState())
+        node, lapse = nodes.get(host.name, NodeState()), coordinator.services.lapses.get(host.name)
         if host.role == CONTROL_PLANE or not node.excluded:
             connected = coordinator.sessions.session(host.name).connections > 0
             reachable = connected and host.paused_until <= now and not coordinator.fencing.diverged_fields(host.name)
-            leaving = host.cordon is not None
-            yield Member(host.name, host.address, node.ready, reachable, node.cordoned, leaving, node.excluded)
+            # A node that its peers no longer hear is down, and not just late with its status.
+            excused = lapse is not None and coordinator.monotonic() < lapse.until and host.address not in silent
+            ready, steady, leaving = node.ready or excused, reachable and lapse is None, host.cordon is not None
+            yield Member(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded)
 
 
 def _store(coordinator: Coordinator, record: ServicesRecord, hosts: list[HostRecord]) -> None:

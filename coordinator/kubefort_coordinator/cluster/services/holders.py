@@ -25,7 +25,8 @@ MAX_PROBLEMS = 50
 
 _COMMANDS = {
     health.POOL_EXHAUSTED: "add addresses to serviceLoadBalancer in cluster.yaml, then: kfctl apply",
-    health.ADDRESS_CONFLICT: "find the machine with this MAC address; a removed or revoked host must be switched off",
+    health.ADDRESS_CONFLICT: "find the machine with this MAC address\n"
+    "switch off a removed or revoked host, and uninstall a former load balancer",
     health.ADDRESS_NOT_HELD: "kfctl vip status\non these nodes: journalctl -u kubefort-vip -n 50",
     health.ADDRESS_HELD_TWICE: "kfctl vip status\ncheck that VRRP (IP protocol 112) passes between these nodes",
 }
@@ -55,6 +56,7 @@ class Report:
     draining: frozenset[str]
     unable: frozenset[str]
     conflicts: dict[str, str]
+    silent_peers: tuple[str, ...]
 
 
 class Reports:
@@ -67,13 +69,18 @@ class Reports:
             status = status or ServiceAddressStatus()
             known = session.connections > 0 and session.status is not None
             lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
-            self.by_node[host.address] = Report(host.name, known, *lists, status.conflicts)
+            self.by_node[host.address] = Report(host.name, known, *lists, status.conflicts, status.silent_peers)
 
     def of(self, *nodes: str) -> list[Report]:
         return [self.by_node[node] for node in nodes if node in self.by_node]
 
     def holders(self, entry: ServiceAddress) -> tuple[str, ...]:
         return tuple(each.name for each in self.of(*entry.candidates, *entry.draining) if entry.address in each.held)
+
+    def holder(self, entry: ServiceAddress) -> str:
+        """Return the candidate that reports holding an address, or else the preferred one, or ""."""
+        holding = (node for node in entry.candidates if any(entry.address in each.held for each in self.of(node)))
+        return next(holding, entry.candidates[0] if entry.candidates else "")
 
     def may_use(self, node: str, address: str) -> bool:
         """Return whether a node may still hold an address or have connections to it."""
@@ -87,18 +94,19 @@ def is_settling(coordinator: Coordinator, address: str) -> bool:
 
 
 def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
-    """Return each address with its nodes."""
+    """Return each address with its nodes, once for each Service that has it."""
     reports = Reports(coordinator)
     return tuple(
         ServiceAddressOverview(
             entry.address,
-            entry.service,
+            service,
             holders=reports.holders(entry),
             candidates=tuple(each.name for each in reports.of(*entry.candidates)),
             draining=tuple(each.name for each in reports.of(*entry.draining) if entry.address in each.draining),
             local=bool(entry.health_check_node_port),
         )
         for entry in coordinator.records.service_addresses()
+        for service in entry.services
     )
 
 
@@ -107,7 +115,7 @@ def notices(coordinator: Coordinator) -> Iterator[Notice]:
     reports = Reports(coordinator)
     for entry in coordinator.records.service_addresses():
         if not is_settling(coordinator, entry.address) and (found := _fault(entry, reports)):
-            yield Notice(entry.service, *found)
+            yield from (Notice(service, *found) for service in entry.services)
 
 
 def _fault(entry: ServiceAddress, reports: Reports) -> tuple[str, str] | None:
@@ -117,8 +125,15 @@ def _fault(entry: ServiceAddress, reports: Reports) -> tuple[str, str] | None:
     for each in nodes:
         if mac := each.conflicts.get(address):
             return health.ADDRESS_CONFLICT, f"{each.name} reports that another machine ({mac}) answers for {address}"
-    if holders or not all(each.known for each in nodes):  # a disconnected host is a finding of its own
+    if not all(each.known for each in nodes):  # a disconnected host is a finding of its own
         return None
+    if holders:
+        # A holder that cannot forward new connections keeps the address if no other node can take it.
+        if not all(address in each.unable for each in reports.of(*entry.candidates, *entry.draining)):
+            return None
+        if entry.health_check_node_port:
+            return health.NO_ELIGIBLE_NODE, f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint"
+        return health.ADDRESS_NOT_HELD, f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address"
     if entry.health_check_node_port and all(address in each.unable for each in nodes):
         return health.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
     if not nodes:

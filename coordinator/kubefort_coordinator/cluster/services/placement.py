@@ -24,7 +24,8 @@ class Member:
     """A node that may hold addresses.
 
     Attributes:
-        reachable: Whether its agent would apply a new spec now.
+        steady: Whether its agent would apply a new spec now, and its readiness has not changed lately. If not, it keeps
+            its addresses, and gets others only if no node is steady.
         leaving: Whether an operation is draining it.
         reserve: Whether it is a control plane with the label that excludes it from load balancers.
     """
@@ -32,7 +33,7 @@ class Member:
     name: str
     address: str
     ready: bool = True
-    reachable: bool = True
+    steady: bool = True
     cordoned: bool = False
     leaving: bool = False
     reserve: bool = False
@@ -40,11 +41,17 @@ class Member:
 
 @dataclass(frozen=True)
 class Demand:
-    """An address, its present candidates, and the names of the nodes that it is restricted to (None: any node)."""
+    """An address and its present candidates.
+
+    Attributes:
+        nodes: The names of the nodes that it is restricted to, or None for any node.
+        unready: The names of the nodes that remain candidates as long as there is no other.
+    """
 
     address: str
     previous: tuple[str, ...] = ()
     nodes: frozenset[str] | None = None
+    unready: frozenset[str] = frozenset()
 
 
 class _Choice:
@@ -53,15 +60,15 @@ class _Choice:
     def __init__(self, members: Iterable[Member]) -> None:
         ready = sorted((each for each in members if each.ready), key=lambda each: each.name)
         staying = [each for each in ready if not each.leaving]
-        if sum(not each.reserve and not each.cordoned for each in staying) >= ENOUGH:
+        if sum(each.steady and not each.reserve and not each.cordoned for each in staying) >= ENOUGH:
             staying = [each for each in staying if not each.reserve]
         tiers: dict[tuple[bool, bool], list[Member]] = {}
         for each in staying or ready:
             tiers.setdefault((each.cordoned, each.reserve), []).append(each)
         ordered = [tiers[key] for key in sorted(tiers)]
         self.rank = {each.address: number for number, tier in enumerate(ordered) for each in tier}
-        reachable = [kept for tier in ordered if (kept := [each for each in tier if each.reachable])]
-        self.tiers = reachable or ordered
+        steady = [kept for tier in ordered if (kept := [each for each in tier if each.steady])]
+        self.tiers = steady or ordered
         self.best = [each.address for each in self.tiers[0]] if self.tiers else []
 
     def backups(self, holder: Member) -> Iterator[str]:
@@ -106,9 +113,10 @@ def place(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tup
 def _keep(demand: Demand, choice: _Choice, members: Mapping[str, Member]) -> _Slot:
     """Keep the holder or else a backup, if it is still among the best nodes."""
     allowed = sorted((each for each in demand.previous if each in choice.rank), key=choice.rank.__getitem__)
-    if any(not members[each].reachable for each in allowed):
-        # That node would not advertise to a new candidate, which would then take the address too.
-        return _Slot(demand, choice, allowed[0], allowed)
+    if any(not members[each].steady for each in allowed):
+        # That node may not advertise to a new candidate, which would then take the address too.
+        holder = next((each for each in allowed if members[each].steady or each == demand.previous[0]), allowed[0])
+        return _Slot(demand, choice, holder, [holder, *(each for each in allowed if each != holder)])
     kept = allowed and choice.rank[allowed[0]] == choice.rank[choice.best[0]]
     return _Slot(demand, choice, allowed[0] if kept else "")
 
@@ -133,6 +141,8 @@ def _candidates(slot: _Slot, members: Mapping[str, Member]) -> tuple[str, ...]:
         if len({slot.choice.rank[each] for each in backups}) == 1 and zlib.crc32(slot.demand.address.encode()) & 1:
             backups.reverse()  # so that a failed node's addresses do not all go to one node
         chosen = [slot.holder, *backups]
+    previous = [members[each] for each in slot.demand.previous if each in members]
+    if not chosen:  # No node is better, so the open connections keep their address.
+        return tuple(each.address for each in previous if not each.ready or each.name in slot.demand.unready)
     # A node that is not Ready may only be cut off from the API. It stays, last, unless there is a replacement.
-    silent = (members[each] for each in slot.demand.previous if each in members and not members[each].ready)
-    return (*chosen, *(each.address for each in silent if not (each.leaving and chosen)))[:MAX_CANDIDATES]
+    return (*chosen, *(each.address for each in previous if not each.ready and not each.leaving))[:MAX_CANDIDATES]

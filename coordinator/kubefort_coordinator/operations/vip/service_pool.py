@@ -62,7 +62,8 @@ def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
 def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Name the Services that lose their addresses."""
     entries = coordinator.records.service_addresses()
-    lost = [f"{each.service} ({each.address})" for each in entries if not in_pool(arguments.pool, each.address)]
+    outside = (each for each in entries if not in_pool(arguments.pool, each.address))
+    lost = [f"{service} ({each.address})" for each in outside for service in each.services]
     return (f"these Services lose their addresses and open connections: {format_names(lost)}",) if lost else ()
 
 

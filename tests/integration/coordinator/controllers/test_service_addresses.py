@@ -20,7 +20,7 @@ from kubefort_coordinator.controllers import service_addresses
 
 from tests.lab.artifacts import CURRENT
 from tests.support.conformance.api_server import api_server
-from tests.support.coordinator.services import NODES, candidates, set_pool, with_pool
+from tests.support.coordinator.services import NODES, POOL, candidates, set_pool, with_pool
 from tests.support.servers.processes import eventually, free_ports
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
@@ -127,10 +127,20 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
             await until(lambda: candidates(coordinator, "default/local") == ["w4"])
             await api.endpoints("local", w2=True, w4=False)
             await until(lambda: candidates(coordinator, "default/local") == ["w2"])
+            await api.endpoints("local", w2=False, w4=False)
+            await api.service("shares", loadBalancerIP="192.0.2.203", ports=[{"port": 53}])
+            await api.has(foreign=7, web=200, asks=203, shares=203, local=201, last=202)
+            assert candidates(coordinator, "default/local") == ["w2"]
+            await api.client.delete("Service", "shares", "default")
             holder = candidates(coordinator, "default/web")[0]
             await api.client.patch_node(holder, {"spec": {"unschedulable": True}})
             await until(lambda: holder not in candidates(coordinator, "default/web"))
             assert not coordinator.services.error
+            set_pool(coordinator, ServiceLoadBalancer(POOL.addresses, node_grace_seconds=1))
+            holder = candidates(coordinator, "default/web")[0]
+            unknown = {"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
+            await api.client.request("PATCH", f"/api/v1/nodes/{holder}/status", unknown, MERGE)
+            await until(lambda: candidates(coordinator, "default/web")[0] != holder)
 
         # While the coordinator is down:
         await api.client.delete("Service", "asks", "default")
@@ -138,7 +148,8 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
         async with controller(coordinator):
             await api.has(foreign=7, web=200, twice=203, local=201, late=202)
             pending = [("late", health.POOL_EXHAUSTED), ("thief", health.ADDRESS_NOT_IN_POOL)]
-            assert await api.warnings() == [*pending, ("twice", health.ADDRESS_IN_USE)]
+            left = [(name, health.LEFT_TO_OTHER) for name in ("foreign", "metallb")]
+            assert await api.warnings() == sorted([*pending, *left, ("twice", health.ADDRESS_IN_USE)])
 
         before = [(each.address, each.service, each.candidates) for each in coordinator.records.service_addresses()]
         client.servers = (down, down)

@@ -8,11 +8,11 @@ from kubefort.firewall.rules import for_host
 from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import vip_services
-from kubefort.model.service_addresses import ServiceAddress, ServiceLoadBalancer
+from kubefort.model.service_addresses import ALL_NETWORKS, ServiceAddress, ServiceLoadBalancer
 from kubefort.model.spec import Node, NodeSpec, VipKey
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.network import virtual_ip
-from kubefort_agent.components.vip_services import ServicesConfig, services_file
+from kubefort_agent.components.vip_services import ServicesConfig, services_file, usable_networks
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 
@@ -55,6 +55,15 @@ def test_each_address_gets_the_interface_of_its_network(root: Path) -> None:
     assert (made.interface, [each.interface for each in made.addresses]) == ("eth0", ["eth0", "bond7", "eth6", ""])
     named = services_file(spec(*addresses, pool=ServiceLoadBalancer((), interface="vlan9")), {3: "aa" * 32}, root)
     assert (named.interface, {each.interface for each in named.addresses}) == ("eth0", {"vlan9"})
+
+
+def test_a_host_names_the_networks_in_which_it_can_hold_addresses_of_the_pool(root: Path) -> None:
+    pool = ServiceLoadBalancer(("10.31.0.200-10.31.1.9", "198.51.100.200", "fd00::200"))
+    assert usable_networks(pool, root) == ("10.31.0.0/24", "fd00::/64")
+    named = ServiceLoadBalancer(pool.addresses, interface="vlan9")
+    assert usable_networks(named, root) == ()
+    (root / "sys/class/net/vlan9").mkdir(parents=True)
+    assert usable_networks(named, root) == ALL_NETWORKS
 
 
 async def test_file_has_only_the_service_key_and_survives_a_link_that_is_down(root: Path) -> None:

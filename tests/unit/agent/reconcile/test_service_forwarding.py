@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 from kubefort.model import vip_services
+from kubefort.model.cluster import Failover
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import Node, VipKey
 from kubefort.model.vip_services import Forwarding
+from kubefort.system.process import Output
 from kubefort_agent.reconcile import service_forwarding, servicewatch
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.service_forwarding import ForwardingWatch, destinations
@@ -47,6 +49,7 @@ async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
         writer.close()
 
     monkeypatch.setattr(service_forwarding, "programmed", programmed)
+    monkeypatch.setattr(service_forwarding, "_WAIT_S", 60)
     server = await asyncio.start_server(health, NODE.address)
     ports = {"10.0.0.1": 0, "10.0.0.2": server.sockets[0].getsockname()[1], "10.0.0.3": 0}
     shared = tuple(ServiceAddress(each, "a/b", health_check_node_port=port) for each, port in ports.items())
@@ -65,6 +68,55 @@ async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
     assert await check() == Forwarding(ready=frozenset({"10.0.0.1"}), unsure=frozenset({"10.0.0.2"}))
     path.unlink()  # A reboot.
     assert await check() == Forwarding(ready=frozenset({"10.0.0.1"}))
+
+
+ADDRESS = frozenset({"10.0.0.1"})
+
+
+def forwarding_file(root: Path) -> Path:
+    """Write a file that says that the host forwards ADDRESS."""
+    path = root / vip_services.FORWARDING_PATH.relative_to("/")
+    path.parent.mkdir(parents=True)
+    path.write_text('{"ready": ["10.0.0.1"]}')
+    return path
+
+
+async def test_a_slow_kube_proxy_changes_nothing_until_it_answers_or_its_time_is_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers: asyncio.Queue[bool] = asyncio.Queue()
+    monkeypatch.setattr(service_forwarding, "has_endpoint", lambda *_: answers.get())
+    monkeypatch.setattr(service_forwarding, "programmed", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(service_forwarding, "_WAIT_S", 0.01)
+    path, watch = forwarding_file(tmp_path), ForwardingWatch(lambda: None, tmp_path)
+    shared = (ServiceAddress("10.0.0.1", "a/b", health_check_node_port=30000),)
+
+    async def checks(limit: int) -> Forwarding:
+        cluster = make_cluster(failover=Failover(reset_after_seconds=limit))
+        for _ in range(10):
+            await watch.check(make_spec(cluster, NODE, service_addresses=shared))
+        return vip_services.load_forwarding(path)
+
+    assert await checks(300) == Forwarding(ready=ADDRESS)
+    answers.put_nowait(True)
+    assert await checks(0) == Forwarding(unsure=ADDRESS)
+    assert await checks(300) == Forwarding(unsure=ADDRESS)
+    answers.put_nowait(False)
+    assert await checks(300) == Forwarding()
+
+
+@pytest.mark.parametrize(("code", "ready"), [(4, ADDRESS), (-9, ADDRESS), (1, frozenset())])
+async def test_rules_that_cannot_be_listed_are_not_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, ready: frozenset[str]
+) -> None:
+    async def run(*argv: str, check: bool) -> Output:
+        return Output(code, "", "")
+
+    monkeypatch.setattr(service_forwarding, "run", run)
+    monkeypatch.setattr(service_forwarding, "_WAIT_S", 60)
+    path, shared = forwarding_file(tmp_path), (ServiceAddress("10.0.0.1", "a/b"),)
+    await ForwardingWatch(lambda: None, tmp_path).check(make_spec(make_cluster(), NODE, service_addresses=shared))
+    assert vip_services.load_forwarding(path) == Forwarding(ready=ready)
 
 
 async def test_a_process_that_keeps_not_responding_is_a_warning(tmp_path: Path) -> None:

@@ -32,7 +32,8 @@ def test_invalid(texts: str) -> None:
 
 
 def test_other_fields() -> None:
-    for fields in ({"vrid": 51}, {"vrid": 0}, {"interface": "a b"}, {"load_balancer_class": ""}):
+    invalid = ({"vrid": 51}, {"vrid": 0}, {"interface": "a b"}, {"load_balancer_class": ""}, {"node_grace_seconds": -1})
+    for fields in invalid:
         assert severities(ServiceLoadBalancer(("10.0.0.7",), **fields)) == {"error"}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from kfctl.output import diagnosis, service_addresses
@@ -14,7 +15,7 @@ from kubefort.model.operation import ApplyArguments, DrainSettings, ServicePoolA
 from kubefort.model.overview import Overview
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort_coordinator.api.control import Control
-from kubefort_coordinator.clients.kubernetes.services import NodeState, Service
+from kubefort_coordinator.clients.kubernetes.services import Endpoints, NodeState, Service, endpoints_of
 from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.cluster.services import holders, keys
 from kubefort_coordinator.cluster.services.decision import decide
@@ -29,7 +30,7 @@ from kubefort_coordinator.phases.objects import ApplyAddons
 from kubefort_coordinator.state.records import Cordon
 from msgspec.structs import replace
 
-from tests.support.coordinator.services import NODES, candidates, report, set_pool, with_pool
+from tests.support.coordinator.services import NODES, POOL, candidates, case, report, set_pool, with_pool
 
 WEB, ADDRESS = "shop/web", "192.0.2.200"
 STATES = {name: NodeState(ready=True, excluded=name == "cp1") for name in NODES}
@@ -114,11 +115,113 @@ def test_former_holder_shares_the_address_for_its_connections_until_it_is_draine
 def test_hosts_keep_their_addresses_after_a_restore_until_the_endpoints_are_known(coordinator: Coordinator) -> None:
     record, services = coordinator.records.require_cluster(), {WEB: Service(WEB, local=True)}
     coordinator.records.put_cluster(replace(record, term=record.term + 1))
-    for endpoints, term in (({}, record.term), ({WEB: frozenset({"w4"})}, record.term + 1)):
+    for endpoints, term in (({}, record.term), ({WEB: Endpoints(WEB, frozenset({"w4"}))}, record.term + 1)):
         decide(coordinator, services, STATES, endpoints)
         stored = coordinator.records.services()
         assert stored is not None
         assert stored.term == term
+
+
+def holders_of_four(coordinator: Coordinator, later: float, *not_ready: str) -> list[str]:
+    """Run a pass for four Services, and return the preferred holder of each."""
+    now, services = coordinator.monotonic() + later, {key: Service(key) for key in (WEB, "z/a", "z/b", "z/c")}
+    coordinator.monotonic = lambda: now
+    decide(coordinator, services, STATES | {name: NodeState(excluded=name == "cp1") for name in not_ready}, {})
+    return [candidates(coordinator, key)[0] for key in services]
+
+
+GRACE = POOL.node_grace_seconds
+
+
+def test_node_that_is_briefly_not_ready_changes_nothing(coordinator: Coordinator) -> None:
+    holders_of_four(coordinator, 0)
+    before = coordinator.records.service_addresses()
+    for later, names in ((1, ["w1"]), (GRACE - 1, ["w1"]), (1, []), (1, ["w1"]), (GRACE - 1, []), (GRACE, [])):
+        holders_of_four(coordinator, later, *names)
+        assert coordinator.records.service_addresses() == before
+    assert not coordinator.services.lapses
+
+
+def test_node_that_stays_not_ready_loses_its_addresses_until_it_stays_ready(coordinator: Coordinator) -> None:
+    holders_of_four(coordinator, 0)
+    assert "w1" in holders_of_four(coordinator, 1, "w1")
+    without = holders_of_four(coordinator, GRACE, "w1")
+    assert "w1" not in without
+    for later, names in ((1, []), (GRACE - 1, ["w1"]), (1, []), (GRACE - 1, [])):
+        assert holders_of_four(coordinator, later, *names) == without
+    assert "w1" in holders_of_four(coordinator, 1)
+
+
+def test_node_that_is_not_ready_and_silent_is_replaced_at_once(coordinator: Coordinator) -> None:
+    report(coordinator, "w2", silent_peers=(NODES["w1"],))
+    assert "w1" in holders_of_four(coordinator, 0)
+    assert "w1" not in holders_of_four(coordinator, 0, "w1")
+
+
+def test_first_node_that_is_ready_after_an_outage_of_the_api_takes_nothing(coordinator: Coordinator) -> None:
+    before, names = holders_of_four(coordinator, 0), list(NODES)
+    assert holders_of_four(coordinator, 1, *names) == holders_of_four(coordinator, 10 * GRACE, *names) == before
+    while names:
+        names.pop()
+        assert holders_of_four(coordinator, 2, *names) == before
+    assert holders_of_four(coordinator, GRACE) == before
+
+
+@pytest.mark.parametrize(
+    ("conditions", "stays"),
+    [({}, True), ({"serving": False, "terminating": False}, True), ({"serving": False}, False)],
+)
+def test_node_of_the_only_pod_keeps_the_address_until_another_is_ready_or_the_pod_has_ended(
+    coordinator: Coordinator, conditions: dict[str, bool], stays: bool
+) -> None:
+    (found,), services = case("endpoint-terminating.yaml"), {WEB: Service(WEB, local=True)}
+    found["endpoints"][0]["conditions"] |= conditions
+    decide(coordinator, services, STATES, {WEB: endpoints_of(found)})
+    assert candidates(coordinator, WEB) == (["w1"] if stays else [])
+    found["endpoints"].append({"nodeName": "w4"})
+    decide(coordinator, services, STATES, {WEB: endpoints_of(found)})
+    assert candidates(coordinator, WEB) == ["w4"]
+
+
+@pytest.mark.parametrize(("port", "reason"), [(0, health.ADDRESS_NOT_HELD), (30000, health.NO_ELIGIBLE_NODE)])
+def test_holder_that_cannot_forward_is_reported(coordinator: Coordinator, port: int, reason: str) -> None:
+    decide(coordinator, {WEB: Service(WEB, health_check_node_port=port)}, STATES, {})
+    for name in NODES:
+        report(coordinator, name, held=(ADDRESS,) if name == "w1" else (), unable=(ADDRESS,))
+    assert [each.reason for each in holders.notices(coordinator)] == [reason]
+
+
+def test_backup_that_holds_the_address_is_the_former_holder_after_a_change(coordinator: Coordinator) -> None:
+    report(coordinator, "w1")
+    report(coordinator, "w2", held=(ADDRESS,))
+    decide(coordinator, {WEB: Service(WEB)}, STATES | {"w2": NodeState(ready=True, cordoned=True)}, {})
+    assert [each.former for each in coordinator.records.service_addresses()] == [NODES["w2"]]
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_only_nodes_in_the_network_of_an_address_are_its_candidates(coordinator: Coordinator, local: bool) -> None:
+    (cluster,) = case("two-networks.cluster.yaml")
+    set_pool(coordinator, ServiceLoadBalancer(tuple(cluster["serviceLoadBalancer"]["addresses"])))
+    services, endpoints = {WEB: Service(WEB, local=local)}, {WEB: Endpoints(WEB, frozenset(NODES))}
+    for name in NODES:
+        report(coordinator, name, networks=())
+    decide(coordinator, services, STATES, endpoints)
+    assert len(candidates(coordinator, WEB)) == 3  # They report why none of them holds it.
+    report(coordinator, "w4", networks=("198.51.100.0/24",))
+    report(coordinator, "w3", networks=("198.51.100.0/25", "fd00::/64"))
+    decide(coordinator, services, STATES, endpoints)
+    assert candidates(coordinator, WEB) == ["w4"]
+
+
+def test_shared_address_is_one_entry_for_the_nodes_and_is_listed_for_each_service(coordinator: Coordinator) -> None:
+    before = coordinator.records.service_addresses()
+    services = {key: Service(key, sharing_key="k", ports=frozenset({(key, 1)})) for key in ("a/dns", WEB)}
+    assert decide(coordinator, services, STATES, {}) == dict.fromkeys(services, (ADDRESS,))
+    assert coordinator.records.service_addresses() == (replace(before[0], shared_with=("a/dns",)),)
+    assert [(each.service, each.holders) for each in holders.overview(coordinator)] == [
+        (WEB, ("w1",)),
+        ("a/dns", ("w1",)),
+    ]
 
 
 def test_pool_rolls_out_kube_proxy_only_in_ipvs_mode(coordinator: Coordinator) -> None:
@@ -146,7 +249,7 @@ def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Co
         ("w1", {"conflicts": {ADDRESS: "02:00:00:00:00:01"}}, health.ADDRESS_CONFLICT),
     ],
 )
-async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, object], reason: str) -> None:
+async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, Any], reason: str) -> None:
     report(coordinator, name, **fields)
     seen = overview(coordinator)
     found = [each.reason for each in diagnosis.findings(seen) if each.reason.startswith("Address")]

@@ -36,7 +36,7 @@ def test_spread_is_even_with_few_peers_and_a_join_moves_little(nodes: int, addre
         assert len({peer for each in joined.values() if member.name in each for peer in each}) <= 5
     assert {len({*each}) for each in joined.values()} == {min(3, nodes + 1)}
     assert again(members, joined) == joined
-    assert again([replace(each, reachable=False) for each in members], joined) == joined
+    assert again([replace(each, steady=False) for each in members], joined) == joined
 
 
 @pytest.mark.parametrize(
@@ -52,8 +52,10 @@ def test_spread_is_even_with_few_peers_and_a_join_moves_little(nodes: int, addre
         ([node("w1", ready=False), node("w2"), node("w3")], "w1 w3 w2", "w3", "w1 w2"),
         ([node("w1", ready=False), node("w2"), node("w3"), node("w4")], "w1 w2 w3", "w2", "w3 w4"),
         ([node("w1", ready=False), node("w2", ready=False)], "w2 w1", "w2", "w1"),
-        ([node("w1", reachable=False), node("w2"), node("w3")], "w1 w2", "w1", "w2"),
-        ([node("w1", reachable=False), node("w2")], "", "w2", ""),
+        ([node("w1", steady=False), node("w2"), node("w3")], "w1 w2", "w1", "w2"),
+        ([node("w1", steady=False), node("w2")], "", "w2", ""),
+        ([node("cp1"), node("w1", steady=False), node("w2", steady=False)], "cp1 w1", "cp1", "w1"),
+        ([node("w1", leaving=True), node("w2", steady=False), node("w3")], "w1 w2 w3", "w3", "w2"),
     ],
 )
 def test_choice_of_nodes(members: list[Member], previous: str, holder: str, backups: str) -> None:
@@ -63,7 +65,7 @@ def test_choice_of_nodes(members: list[Member], previous: str, holder: str, back
 
 _MEMBERS = st.tuples(
     *(
-        st.builds(node, st.just(name), **dict.fromkeys(("ready", "reachable", "cordoned", "leaving"), st.booleans()))
+        st.builds(node, st.just(name), **dict.fromkeys(("ready", "steady", "cordoned", "leaving"), st.booleans()))
         for name in ("cp1", "cp2", "w1", "w2", "w3")
     )
 )
