@@ -5,9 +5,15 @@ KubefortError            a message that says what was found, and a hint that say
 ├── CommandFailed        a subprocess failed or timed out (kubefort.system.process)
 ├── Refused              the request is not permitted, or not in the current state
 └── Unavailable          a required service does not respond; the caller can retry
+    └── TimedOut         it may only be slow
 """
 
 from __future__ import annotations
+
+import errno
+import os
+
+_CONNECT_ERRORS = (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT)
 
 
 class KubefortError(Exception):
@@ -32,3 +38,29 @@ class Refused(KubefortError):
 
 class Unavailable(KubefortError):
     """A required service does not respond. The caller can retry."""
+
+
+class TimedOut(Unavailable):
+    """A service did not answer in time, or said that it is overloaded. That does not show that it is down."""
+
+
+def describe(error: BaseException) -> str:
+    """Return an exception as text for people. The text is never empty, and never holds a Python repr."""
+    # HTTP libraries wrap the system's error several times, and put its repr into their own text.
+    cause: BaseException | None = None if isinstance(error, KubefortError) else error
+    while cause is not None:
+        error = cause if isinstance(cause, OSError) else error
+        cause = next((each for each in cause.args if isinstance(each, BaseException)), cause.__cause__)
+        cause = None if isinstance(cause, KubefortError) else cause
+    if isinstance(error, OSError) and error.strerror:
+        # asyncio puts a tuple with the address into the text of a failed connection.
+        text = os.strerror(error.errno) if error.errno and error.errno in _CONNECT_ERRORS else error.strerror
+        return f"{error.filename}: {text}" if error.filename else text
+    if len(error.args) > 1 and type(error).__str__ is BaseException.__str__:
+        return ": ".join(map(str, error.args))
+    return str(error) or ("timed out" if isinstance(error, TimeoutError) else type(error).__name__)
+
+
+def describe_bug(error: BaseException) -> str:
+    """Return an exception that no code expected as text. Its type helps whoever reads the bug report."""
+    return f"internal error ({type(error).__name__}): {describe(error)}"

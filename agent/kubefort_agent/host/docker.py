@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import KubefortError, TimedOut, Unavailable, describe
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.system.process import CommandFailed
 from kubefort.system.process import run as run_command
@@ -53,7 +53,10 @@ def _client() -> Iterator[DockerClient]:
     except docker.errors.APIError as error:
         raise KubefortError(f"Docker API error: {error.explanation or error}") from error
     except (docker.errors.DockerException, requests.RequestException) as error:
-        raise Unavailable(f"cannot connect to Docker: {error}", "run `systemctl status docker`") from error
+        hint = "run `systemctl status docker`"
+        if isinstance(error, requests.Timeout) or isinstance(error.__cause__, requests.Timeout):
+            raise TimedOut(f"Docker did not answer within {CALL_TIMEOUT_S:g} s", hint) from error
+        raise Unavailable(f"cannot connect to Docker: {describe(error)}", hint) from error
     finally:
         if client is not None:
             client.close()

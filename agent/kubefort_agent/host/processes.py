@@ -38,6 +38,11 @@ def age(pid: int, root: Path = Path("/")) -> float:
     return float((root / "proc/uptime").read_text().split()[0]) - ticks / os.sysconf("SC_CLK_TCK")
 
 
+def is_stopped(pid: int, root: Path = Path("/")) -> bool:
+    """Return whether a signal or a debugger has stopped a process. Raises OSError if it has exited."""
+    return (root / "proc" / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] in ("T", "t")
+
+
 def _processes(root: Path) -> Iterator[tuple[int, str]]:
     proc = root / "proc"
     own = _network(proc / "self")

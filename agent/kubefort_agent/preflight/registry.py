@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from importlib import import_module
 
 import msgspec
+from kubefort.errors import describe
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
@@ -60,7 +61,7 @@ async def _run(name: str, checker: Checker, host: Host, spec: NodeSpec) -> list[
     try:
         return list(await checker(host, spec))
     except Exception as error:  # noqa: BLE001 - the other checks must still report their results
-        return [Check(name, "warning", f"cannot run this check: {error or type(error).__name__}")]
+        return [Check(name, "warning", f"cannot run this check: {describe(error)}")]
 
 
 def _downgrade_if_ignored(check: Check, ignored: tuple[str, ...]) -> Check:

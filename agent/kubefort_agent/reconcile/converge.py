@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import KubefortError, Unavailable, describe, describe_bug
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model import reasons
 from kubefort.model.status import Pending
@@ -87,7 +87,9 @@ async def observe(host: Host, resources: Sequence[Resource], ledger: Ledger) -> 
         try:
             outcome.pending += _pending(host, resource, await resource.diff(host))
         except (KubefortError, OSError) as error:
-            outcome.pending.append(Pending(resource.key, reasons.RECONCILE_FAILED, f"{resource.key}: {error}"))
+            outcome.pending.append(
+                Pending(resource.key, reasons.RECONCILE_FAILED, f"{resource.key}: {describe(error)}")
+            )
     return outcome
 
 
@@ -241,7 +243,7 @@ def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
     reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
     outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
     outcome.failed.append(resource)
-    _log.warning("cannot apply", resource=resource.key, error=str(error))
+    _log.warning("cannot apply", resource=resource.key, error=describe(error))
     if not isinstance(error, (KubefortError, OSError)):
         _log.error("internal error in kubefort-agent", trace="".join(traceback.format_exception(error)))
 
@@ -254,5 +256,5 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno == errno.EROFS:
         return f"{error}\nfind the disk error with `dmesg`, repair the file system, then run `mount -o remount,rw`"
     if not isinstance(error, (KubefortError, OSError)):
-        return f"{type(error).__name__}: {error}"
-    return str(error) or type(error).__name__
+        return describe_bug(error)
+    return describe(error)

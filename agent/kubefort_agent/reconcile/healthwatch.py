@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from kubefort.errors import KubefortError
-from kubefort.model.health import CHECK_FAILED, CHECK_INTERVAL_S, RUNTIME_UNHEALTHY, HostHealth
+from kubefort.errors import KubefortError, describe
+from kubefort.model.health import CHECK_FAILED, CHECK_INTERVAL_S, RUNTIME_UNHEALTHY, UNKNOWN, HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 
@@ -40,7 +40,8 @@ class HealthWatch:
         spec, began = self._spec(), time.monotonic()
         if spec is None:
             return HostHealth()
-        found = await healthcheck.check_host(spec, self._probes(spec), self._report.status().conditions, self._root)
+        reported, patience = self._report.status().conditions, self._report.patience
+        found = await healthcheck.check_host(spec, self._probes(spec), reported, self._root, patience)
         self._record(spec, began, found.conditions, found.checks)
         return found
 
@@ -53,9 +54,11 @@ class HealthWatch:
             if spec is None or not spec.reaches("node"):
                 continue
             try:
-                runtimes, checks = await healthcheck.check_cheaply(spec, self._probes(spec), before, self._root)
+                runtimes, checks = await healthcheck.check_cheaply(
+                    spec, self._probes(spec), before, self._root, self._report.patience
+                )
             except (KubefortError, OSError) as error:  # the agent must keep managing the host
-                runtimes, checks = (), (Check(CHECK_FAILED, "warning", str(error)),)
+                runtimes, checks = (), (Check(CHECK_FAILED, "warning", describe(error)),)
             self._record(spec, began, runtimes, checks)
             slower = min(2 * pause, CHECK_INTERVAL_S) if before else RETRY_S
             pause = slower if self._found else CHECK_INTERVAL_S
@@ -63,7 +66,9 @@ class HealthWatch:
     def _record(self, spec: NodeSpec, began: float, conditions: Sequence[Condition], checks: Sequence[Check]) -> None:
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
             return
-        failed = [f"{c.name}: {c.message}" for c in conditions if not c.ok and c.name in healthcheck.RUNTIMES]
-        runtimes = (Check(RUNTIME_UNHEALTHY, "error", "; ".join(failed)),) if failed else ()
+        bad = [each for each in conditions if not each.ok and each.name in healthcheck.RUNTIMES]
+        runtimes = [Check(UNKNOWN, "warning", f"{each.name}: {each.message}") for each in bad if each.unknown]
+        if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
+            runtimes.append(Check(RUNTIME_UNHEALTHY, "error", "; ".join(failed)))
         self._began, self._found = began, (*runtimes, *checks)
         self._report.health(self._found)

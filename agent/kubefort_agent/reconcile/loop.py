@@ -78,7 +78,7 @@ class Reconciler:
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy, self._routes_due = True, False
-        self.health = Health(report, Prober(host.root), TerminationLogs(host.root))
+        self.health = Health(report, Prober(host.root, patience=report.patience), TerminationLogs(host.root))
         self.certificates = CertificateWatch(host, report, lambda: specs.spec)
         self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
 
@@ -124,7 +124,7 @@ class Reconciler:
             outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
         except Exception as error:  # noqa: BLE001 - reporting a bug is better than a crash loop
             _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
-            outcome = Outcome(error=Pending("", RECONCILE_FAILED, f"{type(error).__name__}: {error}"))
+            outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
         if not outcome.in_sync and not is_paused(spec):
             self._built = None
         self._drift.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)

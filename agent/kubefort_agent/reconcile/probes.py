@@ -13,13 +13,16 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
+from kubefort.errors import describe
 from kubefort.model.status import Condition
 from kubefort.system import tls
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.components.probes import Probe
+from kubefort_agent.reconcile.patience import Patience
 
 TIMEOUT = 3.0
+"""Seconds for one attempt. One that times out is repeated, unless the component has failed before."""
 WRITES_TO = {"etcd": ETCD_DATA, "kube-apiserver": ETCD_DATA, "kubelet": Path("/var/lib/kubelet")}
 MIN_FREE_BYTES = 64 * 2**20
 """etcd's WAL grows by this many bytes at a time, and etcd exits if it cannot."""
@@ -28,15 +31,15 @@ MIN_FREE_BYTES = 64 * 2**20
 class Prober:
     """Runs probes in a thread pool and returns one condition per component."""
 
-    def __init__(self, root: Path = Path("/"), threads: int = 4) -> None:
-        self._root = root
+    def __init__(self, root: Path = Path("/"), threads: int = 4, patience: Patience | None = None) -> None:
+        self._root, self._patience = root, patience or Patience(root)
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="probe")
 
     async def check(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()
         work = [loop.run_in_executor(self._threads, self._probe, probe) for probe in probes]
-        return tuple(await asyncio.gather(*work))
+        return tuple(weighed(each, self._patience) for each in await asyncio.gather(*work))
 
     def _probe(self, probe: Probe) -> Condition:
         """Run one probe. If it fails and the component's disk is full, report the full disk as the cause."""
@@ -54,16 +57,21 @@ class Prober:
         )
 
     def _get(self, probe: Probe) -> Condition:
-        fresh = probe.url not in self._connections
+        reused = probe.url in self._connections
+        found = self._attempt(probe)
+        if isinstance(found, Exception) and (
+            not self._patience.has_failed(probe.component) if isinstance(found, TimeoutError) else reused
+        ):
+            found = self._attempt(probe)
+        if isinstance(found, Condition):
+            return found
+        return Condition(probe.component, False, _describe(probe.url, found), unknown=isinstance(found, TimeoutError))
+
+    def _attempt(self, probe: Probe) -> Condition | Exception:
         try:
             return self._request(probe)
         except (OSError, http.client.HTTPException) as error:
-            if fresh:
-                return Condition(probe.component, False, _describe(probe.url, error))
-        try:
-            return self._request(probe)
-        except (OSError, http.client.HTTPException) as error:
-            return Condition(probe.component, False, _describe(probe.url, error))
+            return error
 
     def _request(self, probe: Probe) -> Condition:
         """Send the request over the open connection or a new one. A connection that fails is closed."""
@@ -81,7 +89,8 @@ class Prober:
         else:
             connection.close()
         ok = response.status == 200
-        return Condition(probe.component, ok, "" if ok else f"{probe.url}: HTTP {response.status}: {_last_line(body)}")
+        message = "" if ok else f"{probe.url}: HTTP {response.status}: {_last_line(body)}"
+        return Condition(probe.component, ok, message, unknown=not ok and _only_etcd_failed(body))
 
     def _connect(self, probe: Probe) -> http.client.HTTPConnection:
         url = urlsplit(probe.url)
@@ -106,13 +115,25 @@ class Prober:
                 connection.close()
 
 
+def weighed(found: Condition, patience: Patience) -> Condition:
+    """Take a condition that is `unknown` if its probe timed out, and return it as failed if nothing excuses that."""
+    unknown = patience.is_unknown(found.name, ok=found.ok, timed_out=found.unknown)
+    return msgspec.structs.replace(found, unknown=unknown)
+
+
+def _only_etcd_failed(body: str) -> bool:
+    """Return whether an API server blames only etcd, which it does after a single timeout of two seconds."""
+    failed = {line.split()[0] for line in body.splitlines() if line.startswith("[-]")}
+    return bool(failed) and failed <= {"[-]etcd", "[-]etcd-readiness"}
+
+
 def _describe(url: str, error: Exception) -> str:
     """Describe why a probe got no response."""
     if isinstance(error, ConnectionRefusedError):
         return f"not running (connection refused at {url})"
     if isinstance(error, TimeoutError):
         return f"not responding (no response from {url} within {TIMEOUT:.0f} s)"
-    return f"{url}: {error or type(error).__name__}"
+    return f"{url}: {describe(error)}"
 
 
 def _last_line(body: str) -> str:

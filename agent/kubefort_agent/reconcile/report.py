@@ -31,6 +31,7 @@ from kubefort.system import log
 
 from kubefort_agent.host import boot, facts
 from kubefort_agent.reconcile.converge import Outcome
+from kubefort_agent.reconcile.patience import Patience
 
 MAX_EVENTS = 500
 SLOW_S = 60.0
@@ -53,6 +54,7 @@ class Report:
         self.changed = asyncio.Event()
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self.reboot = boot.RebootCheck(root, platform.release())
+        self.patience = Patience(root)
         self._boot_id = boot.boot_id(root)
         self._root = root
         self._spec: NodeSpec | None = None
@@ -60,7 +62,7 @@ class Report:
         self._checks: tuple[Check, ...] | None = None
         self._health: tuple[Check, ...] | None = None
         self._conditions: tuple[Condition, ...] = ()
-        self._vip: dict[str, object] = {}
+        self._vip: dict[str, object] | None = {}
         self._service_addresses: ServiceAddressStatus | None = None
         self._service_networks: tuple[str, ...] | None = None
         self._certificates: tuple[CertificateState, ...] = ()
@@ -144,8 +146,8 @@ class Report:
             self._health = failed
             self.changed.set()
 
-    def vip(self, status: dict[str, object]) -> None:
-        """Record the status of kubefort-vip."""
+    def vip(self, status: dict[str, object] | None) -> None:
+        """Record the status of kubefort-vip, or None if it is unknown."""
         self._vip = status
 
     def service_addresses(self, status: ServiceAddressStatus | None) -> None:
@@ -218,7 +220,8 @@ class Report:
             pending=pending,
             preflight=self._checks,
             version=__version__,
-            vip=self._vip,
+            vip=self._vip or {},
+            vip_unknown=self._vip is None,
             service_addresses=self._service_addresses,
             service_networks=self._service_networks,
             runtime=self._runtime,
@@ -243,7 +246,7 @@ class Report:
             return f"{prefix}: {', '.join(each.message for each in self._applying.values())}"[:200]
         if not self._outcome.in_sync:
             return f"{prefix}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
-        bad = [condition.name for condition in self._conditions if not condition.ok]
+        bad = [condition.name for condition in self._conditions if condition.failed]
         return f"{prefix}: unhealthy: {', '.join(bad)}" if bad else f"{prefix}: in sync"
 
     def _summary(self) -> object:

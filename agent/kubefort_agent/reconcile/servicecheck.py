@@ -10,7 +10,7 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, describe
 from kubefort.kubeadm.addresses import host_port, service_address
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.model import health
@@ -20,14 +20,15 @@ from kubefort.system import tls
 from kubefort.system.retry import within
 
 from kubefort_agent.host import dns
+from kubefort_agent.reconcile.patience import Patience
 
 HTTPS_PORT = 443
 TIMEOUT_S = 4.0
 ATTEMPTS, ATTEMPT_INTERVAL_S = 4, 0.4
 
 
-async def check_services(cluster: Cluster, ca_file: Path) -> tuple[Check, ...]:
-    """Return the failed checks within TIMEOUT_S seconds. `ca_file` verifies the API server's certificate."""
+async def check_services(cluster: Cluster, ca_file: Path, patience: Patience) -> tuple[Check, ...]:
+    """Return the failed and unknown checks within TIMEOUT_S seconds. `ca_file` verifies the API server."""
     (server, local), api = dns_servers(cluster), service_address(cluster, 1)
     try:
         dns.connect(server).close()
@@ -35,13 +36,16 @@ async def check_services(cluster: Cluster, ca_file: Path) -> tuple[Check, ...]:
         # Pods do not need this route: their packets are translated before they are routed.
         return (Check(health.NO_SERVICE_ROUTE, "warning", f"{server}: {_describe(error)}"),)
     if cluster.dns == "none":
-        return tuple(filter(None, [await _check_api(api, ca_file)]))
+        return tuple(filter(None, [await _check_api(api, ca_file, patience)]))
     api_check, dns_check, *local_checks = await asyncio.gather(
-        _check_api(api, ca_file), *(_check_dns(each, cluster.domain, api) for each in (server, local) if each)
+        _check_api(api, ca_file, patience),
+        *(_check_dns(each, cluster.domain, api, patience) for each in (server, local) if each),
     )
     if not local:
         found = [dns_check, api_check]
-    elif failed := local_checks[0]:
+    elif (failed := local_checks[0]) and failed.name == health.UNKNOWN:
+        found = [failed, api_check]
+    elif failed:
         found = [dns_check, Check(health.LOCAL_DNS_FAILED, "error", failed.message), api_check]
     else:
         # Pods can resolve names. The Service behind the cache may have any address.
@@ -49,7 +53,7 @@ async def check_services(cluster: Cluster, ca_file: Path) -> tuple[Check, ...]:
     return tuple(check for check in found if check is not None)
 
 
-async def _check_dns(server: str, domain: str, expected: str) -> Check | None:
+async def _check_dns(server: str, domain: str, expected: str, patience: Patience) -> Check | None:
     name = f"kubernetes.default.svc.{domain}"
 
     async def attempt() -> None:
@@ -58,13 +62,11 @@ async def _check_dns(server: str, domain: str, expected: str) -> Check | None:
             raise InvalidInput(f"got {', '.join(found[:3]) or 'no address'}, expected {expected}")
 
     error = await _failure(attempt)
-    if error is None:
-        return None
     reason = health.DNS_TIMEOUT if isinstance(error, TimeoutError) else health.DNS_FAILED
-    return Check(reason, "error", f"query for {name} to {host_port(server, dns.PORT)}: {_describe(error)}")
+    return _result(reason, f"query for {name} to {host_port(server, dns.PORT)}", error, patience)
 
 
-async def _check_api(address: str, ca_file: Path) -> Check | None:
+async def _check_api(address: str, ca_file: Path, patience: Patience) -> Check | None:
     """A TLS handshake, because the kernel also accepts TCP connections for a process that is frozen."""
 
     async def attempt() -> None:
@@ -73,9 +75,15 @@ async def _check_api(address: str, ca_file: Path) -> Check | None:
         writer.transport.abort()
 
     error = await _failure(attempt)
+    return _result(health.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, patience)
+
+
+def _result(reason: str, subject: str, error: Exception | None, patience: Patience) -> Check | None:
+    unknown = patience.is_unknown(subject, ok=error is None, timed_out=isinstance(error, TimeoutError))
     if error is None:
         return None
-    return Check(health.SERVICE_UNREACHABLE, "error", f"https://{host_port(address, HTTPS_PORT)}: {_describe(error)}")
+    message = f"{subject}: {_describe(error)}"
+    return Check(health.UNKNOWN, "warning", message) if unknown else Check(reason, "error", message)
 
 
 async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:
@@ -112,4 +120,4 @@ def _describe(error: Exception) -> str:
         return "rejected by a packet filter rule, as kube-proxy does for a Service without ready pods"
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno).lower()
-    return str(error) or type(error).__name__
+    return describe(error)

@@ -29,7 +29,7 @@ _GRACE_POLLS = 10
 
 
 async def read_status(spec: NodeSpec, root: Path) -> ServiceAddressStatus | None:
-    """Return the host's report, or None if kubefort-vip does not respond with a valid status."""
+    """Return the host's report, or None if kubefort-vip does not respond with a valid status. Raises TimeoutError."""
     document = await client.status(root / vip_services.SOCKET_PATH.relative_to("/"))
     try:
         status = msgspec.convert(document, ServicesStatus)
@@ -96,7 +96,13 @@ class ServiceWatch:
         self._report_networks(spec.cluster.service_load_balancer if spec else None)
         status, found = None, tuple[Check, ...]()
         if spec is not None and holds_service_addresses(spec):
-            status = await read_status(spec, self._root)
+            timed_out = False
+            try:
+                status = await read_status(spec, self._root)
+            except TimeoutError:
+                timed_out = True
+            if self._report.patience.is_unknown(NOT_RESPONDING, ok=status is not None, timed_out=timed_out):
+                return  # the last report stays
             found = problems(status)
         self._bad_polls = self._bad_polls + 1 if found else 0
         self._report.service_addresses(status)

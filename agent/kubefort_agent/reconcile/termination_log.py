@@ -49,7 +49,7 @@ class TerminationLogs:
 
     async def _one(self, spec: NodeSpec, condition: Condition) -> Condition:
         name, now = condition.name, time.monotonic()
-        if condition.ok or name not in ALL or self._is_stable(name):
+        if not condition.failed or name not in ALL or self._is_stable(name):
             self._due.pop(name, None)
             self._logs.pop(name, None)
             self._restarts.pop(name, None)

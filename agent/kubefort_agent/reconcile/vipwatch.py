@@ -8,9 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, TypeVar
 
 import msgspec
+from kubefort.kubeadm.run_modes import VIP
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import VipEvent
 
+from kubefort_agent.reconcile.patience import Patience
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.vip import client
 
@@ -35,6 +37,15 @@ _SIGNIFICANT = (
 )
 
 
+async def read_status(patience: Patience) -> dict[str, object] | None:
+    """Return the status of kubefort-vip: {} if it has failed, and None if it may only be slow."""
+    try:
+        status, timed_out = await client.status(), False
+    except TimeoutError:
+        status, timed_out = {}, True
+    return None if patience.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
+
+
 class VipWatch:
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
         self._report, self._spec, self._started = report, spec, time.time()
@@ -55,8 +66,12 @@ class VipWatch:
             self._report.vip({})
             self._reported, self._events = (), None
             return
-        status = await client.status()
+        status = await read_status(self._report.patience)
         self._report.vip(status)
+        if status is None:
+            self._reported = ()
+            self._report.changed.set()
+            return
         self._report_events(status, spec.cluster.vip.address.partition("/")[0])
         significant = tuple(status.get(name) for name in _SIGNIFICANT)
         if significant != self._reported:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, TimedOut
 from kubefort.model.spec import Artifact
 from kubefort.system import files
 
@@ -52,6 +52,8 @@ class DockerImage(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:
             present = await docker.has_image(self.artifact.ref)
+        except TimedOut:  # the image may well be somebody else's
+            raise
         except KubefortError:  # Docker is not running yet
             present = False
         return () if present else (RemoveDockerImage(self.artifact.ref),)

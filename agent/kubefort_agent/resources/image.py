@@ -79,8 +79,10 @@ class Image(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:
             present = full_reference(self.artifact.ref) in await host.containerd.images()
-        except CommandFailed:  # containerd is not running yet
-            present = False
+        except CommandFailed as error:
+            if error.code is None:  # after a timeout, the image may well be somebody else's
+                raise
+            present = False  # containerd is not running yet
         archive = str(ARTIFACTS / self.artifact.sha256)
         record = (RestoreFile(str(RECORDS / self._record)),) if self.staged else ()
         return record if present else (RemoveImage(self.artifact.ref, archive), *record)

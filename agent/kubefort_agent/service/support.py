@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 from kubefort import __version__
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, describe
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
@@ -163,7 +163,7 @@ class _Host:
                     if len(data) > MAX_FILE_BYTES:
                         break
         except (KubefortError, TimeoutError) as error:
-            data += f"{str(error) or 'timed out'}\n".encode()
+            data += f"{describe(error)}\n".encode()
         return data.decode(errors="replace")
 
     async def log(self, name: str) -> Content:

@@ -6,10 +6,13 @@ import asyncio
 from pathlib import Path
 
 import msgspec
-from kubefort.errors import Unavailable
+from kubefort.errors import Unavailable, describe
 from kubefort.model.document import encode
 from kubefort.model.vip import SOCKET_PATH, VipReply, VipRequest
 from kubefort.system.retry import within
+
+STATUS_TIMEOUT_S = 4.0
+"""Longer than WatchdogSec in kubefort-vip.service: systemd ends a process that hangs, which closes the connection."""
 
 
 async def ask(request: VipRequest, path: Path = SOCKET_PATH, timeout: float = 10.0) -> VipReply:
@@ -18,21 +21,24 @@ async def ask(request: VipRequest, path: Path = SOCKET_PATH, timeout: float = 10
         return msgspec.json.decode(await within(timeout, _exchange(request, path)), type=VipReply)
     except (OSError, ValueError, TimeoutError, msgspec.DecodeError) as error:
         raise Unavailable(
-            f"no reply from kubefort-vip on {path}: {error or 'timed out'}",
+            f"no reply from kubefort-vip on {path}: {describe(error)}",
             "Run `systemctl status kubefort-vip` and `journalctl -u kubefort-vip` to find the cause.",
         ) from error
 
 
 async def status(path: Path = SOCKET_PATH) -> dict[str, object]:
-    """Return the status document, or {} if kubefort-vip does not reply or the document cannot be encoded again.
+    """Return the status document, or {} if kubefort-vip is not running or the document cannot be encoded again.
 
+    Raises TimeoutError after STATUS_TIMEOUT_S.
     kubefort-vip parses packets from the network and runs with few privileges, so its reply is untrusted input.
     """
     try:
-        reply = msgspec.json.decode(await within(1.0, _exchange(VipRequest(command="status"), path)))
+        reply = msgspec.json.decode(await within(STATUS_TIMEOUT_S, _exchange(VipRequest(command="status"), path)))
         document = reply.get("status") if isinstance(reply, dict) else None
         encode(document)
-    except (OSError, ValueError, RecursionError, TimeoutError, msgspec.DecodeError):
+    except TimeoutError:
+        raise
+    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return {}
     return document if isinstance(document, dict) else {}
 

@@ -6,7 +6,7 @@ import select
 import signal
 from pathlib import Path
 
-from kubefort.errors import InvalidInput, KubefortError
+from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.model import vip_services
 
 from kubefort_agent.vip import realtime
@@ -89,7 +89,7 @@ class Process:
         """Keep the API's virtual IP: the same fault may hit all control-plane hosts. Otherwise, let systemd restart."""
         if self._api is None:
             raise error
-        log(3, f"cannot hold Service addresses, trying again in {_RESTART_SERVICES_S:g} s: {error!r}")
+        log(3, f"cannot hold Service addresses, trying again in {_RESTART_SERVICES_S:g} s: {describe(error)}")
         if self._services is not None:
             self._services.abandon()
         self._services, self._services_at = None, monotonic() + _RESTART_SERVICES_S

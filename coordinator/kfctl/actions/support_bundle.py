@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.errors import InvalidInput, KubefortError, Refused, describe
 from kubefort.model import selector, support
 from kubefort.model.fleet import STATES, HostQuery
 from kubefort.model.log import LogQuery
@@ -214,7 +214,7 @@ def _without_files(host: HostOverview) -> HostOverview:
 
 
 def _reason(error: KubefortError | OSError) -> str:
-    return error.message if isinstance(error, KubefortError) else str(error) or "timed out"
+    return error.message if isinstance(error, KubefortError) else describe(error)
 
 
 def check_target(path: Path) -> None:

@@ -36,7 +36,7 @@ def status(context: click.Context, output: Output) -> None:
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
     from kfctl.output.service_addresses import has_failed
-    from kfctl.output.vip import document, holders, page
+    from kfctl.output.vip import document, holders, is_holder_unknown, members, page
 
     overview = call(config_of(context), lambda client: client.overview(CONTROL_PLANES))
     if names := {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}:
@@ -46,7 +46,8 @@ def status(context: click.Context, output: Output) -> None:
     else:
         click.echo(page(overview))
     has_vip = overview.cluster is not None and overview.cluster.vip is not None
-    if (has_vip and len(holders(overview)) != 1) or has_failed(overview):
+    only_slow = is_holder_unknown(overview) and all(each.connected for each in members(overview))
+    if (has_vip and len(holders(overview)) != 1 and not only_slow) or has_failed(overview):
         context.exit(FAILED)
 
 

@@ -21,7 +21,9 @@ def host(each: HostOverview) -> Data:
     status = each.status
     runtime = status.runtime if status else None
     notes = [
-        f"{condition.name} is unhealthy" for condition in (status.conditions if status else ()) if not condition.ok
+        f"{condition.name} is {'slow to answer' if condition.unknown else 'unhealthy'}"
+        for condition in (status.conditions if status else ())
+        if not condition.ok
     ]
     notes += [f"stage {each.stage}"] if each.stage != "node" else []
     notes += [f"certificate {each.identity}"] if each.identity != "valid" else []
@@ -55,6 +57,7 @@ def host_details(each: HostOverview) -> Data:
                 "name": name,
                 "runMode": each.run_modes.get(name, ""),
                 "ok": conditions[name].ok if name in conditions else None,
+                "unknown": name in conditions and conditions[name].unknown,
                 "message": conditions[name].message if name in conditions else "",
             }
             for name in dict.fromkeys((*each.run_modes, *conditions))
@@ -74,7 +77,7 @@ def findings(found: Iterable[Finding]) -> list[Data]:
 
 
 def addresses(overview: Overview) -> list[Data]:
-    """Return the virtual IP and the addresses of Services. `uncertain`: a disconnected host may hold the address."""
+    """Return the virtual IP and the addresses of Services. `uncertain`: a silent host may hold the address."""
     away = {each.name for each in overview.hosts if not each.connected}
 
     def row(address: str, service: str, holders: Sequence[str], able: Sequence[str], draining: Sequence[str]) -> Data:
@@ -91,7 +94,8 @@ def addresses(overview: Overview) -> list[Data]:
     if overview.cluster is None or overview.cluster.vip is None:
         return rows
     members = [each.name for each in vip.members(overview)]
-    return [row(overview.cluster.vip.address, "Kubernetes API", vip.holders(overview), members, ()), *rows]
+    api = row(overview.cluster.vip.address, "Kubernetes API", vip.holders(overview), members, ())
+    return [{**api, "uncertain": not all(each.known for each in vip.members(overview))}, *rows]
 
 
 def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None) -> list[Data]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.crash_signatures import explain
+from kubefort.model.health import UNKNOWN
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview, SnapshotOverview
 from kubefort.model.reboot import suspends_schedule
@@ -14,7 +15,7 @@ from kfctl.output.formatting import duration
 from kfctl.output.host_findings import CERTIFICATE_REASONS, groups, of_hosts
 from kfctl.output.host_findings import Finding as Finding
 from kfctl.output.host_findings import unhealthy as unhealthy
-from kfctl.output.vip import conflicting_routers, members
+from kfctl.output.vip import conflicting_routers, is_holder_unknown, members
 
 FIRST_SNAPSHOT_S = 1200.0
 """The age at which a new cluster must have a snapshot. The coordinator saves the first one after ten minutes."""
@@ -97,13 +98,13 @@ def _quorum(overview: Overview) -> Iterator[Finding]:
         for host in overview.known_hosts
         if host.role == CONTROL_PLANE and host.stage == "node"
     }
-    ended = {name: explain("etcd", each.log) for name, each in reports.items() if each and not each.ok and each.log}
+    ended = {name: explain("etcd", each.log) for name, each in reports.items() if each and each.failed and each.log}
     running, needed = len(reports) - len(ended), len(reports) // 2 + 1
     if not ended or running >= needed:
         unreachable = [host.name for host in overview.known_hosts if host.name in reports and host.unreachable]
         reachable, members = running - len(unreachable), [each for each in reports.values() if each]
         # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
-        if reachable < needed and members and not any(each.ok for each in members):
+        if reachable < needed and members and all(each.failed for each in members):
             names = ", ".join(unreachable)
             yield Finding(
                 f"etcd has no quorum among reachable hosts: {reachable} of {len(reports)} members, {needed} required",
@@ -185,16 +186,20 @@ def _vip(overview: Overview) -> Iterator[Finding]:
     changing = [each for each in running(overview) if each.kind != "etcd-snapshot"]
     if cluster is None or cluster.vip is None or not seen or changing:
         return
-    address, holders = cluster.vip.address, [member.name for member in seen if member.holds]
+    address, holders = cluster.vip.address, [member.name for member in seen if member.holds and member.known]
     for member in seen:
-        if member.connected and not member.answers:
+        if member.known and not member.answers:
             command = f"on {member.name}: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
             yield Finding("kubefort-vip is not responding", "", command, member.name, reason="VipNotResponding")
         elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
             yield Finding(
                 "foreign VRRP routers conflict with the virtual IP", why, "kfctl vip status", member.name, "warning"
             )
-    if not holders:
+    if is_holder_unknown(overview):
+        why = f"no current report from {', '.join(member.name for member in seen if not member.known)}"
+        what = f"the holder of the virtual IP {address} is unknown"
+        yield Finding(what, why, "kfctl vip status", severity="warning", reason=UNKNOWN)
+    elif not any(member.holds for member in seen):
         command = "on a control-plane host: systemctl status kubefort-vip; journalctl -u kubefort-vip -n 50"
         yield Finding(f"no host holds the virtual IP {address}", "", command)
     elif len(holders) > 1:

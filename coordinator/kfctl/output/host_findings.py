@@ -11,6 +11,7 @@ from kubefort.kubeadm.names import unit_name
 from kubefort.model import concerns, fleet
 from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
+from kubefort.model.health import UNKNOWN
 from kubefort.model.overview import HostGroup, HostOverview, Overview
 from kubefort.model.status import CertificateState, Check, Condition
 
@@ -39,11 +40,14 @@ class Finding:
 
 
 def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Finding:
-    """Return the finding for an unhealthy component: duration, cause, and the command that shows its logs.
+    """Return the finding for a component that is not ok: duration, cause, and the command that shows its logs.
 
     If the agent is not `connected`, the command is one to run on the host itself.
     """
     component = condition.name
+    if condition.unknown:
+        what, why = f"the health of {component} is unknown", f"the host is busy; {condition.message}"
+        return Finding(what, why, f"on {host}: uptime; top", host, "warning", UNKNOWN, (host,))
     logs = {
         "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
         "docker": f"docker logs --tail 50 kubefort-{component}",

@@ -13,7 +13,7 @@ from kubefort.model.text import printable, printable_lines
 from kfctl.output import reboots
 from kfctl.output.diagnosis import Finding, findings, newest_snapshot, running
 from kfctl.output.formatting import columns, duration
-from kfctl.output.vip import holders
+from kfctl.output.vip import holders, is_holder_unknown
 
 SCREENFUL = 20
 MAX_OPERATIONS = 5
@@ -58,10 +58,11 @@ def _cluster(overview: Overview) -> str:
     if cluster is None:
         return f"No cluster yet. Coordinator: Kubefort {overview.version}"
     held, newest = " and ".join(holders(overview)), newest_snapshot(overview)
+    holder = "holder unknown" if is_holder_unknown(overview) else f"held by {held or 'no host'}"
     rows = [
         ("Cluster", f"{cluster.name}, Kubernetes {cluster.kubernetes_version}"),
         ("Endpoint", cluster.endpoint or "the first control-plane host"),
-        ("Virtual IP", f"{cluster.vip.address}, held by {held or 'no host'}" if cluster.vip else "none"),
+        ("Virtual IP", f"{cluster.vip.address}, {holder}" if cluster.vip else "none"),
         ("Pods, Services", f"{', '.join(cluster.pod_subnets)}; {', '.join(cluster.service_subnets)}"),
         ("etcd snapshot", f"{duration(overview.time - newest.created)} ago, verified" if newest else "none yet"),
         (

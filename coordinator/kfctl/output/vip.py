@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import AGENT_TIMEOUT, PENDING
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
@@ -19,6 +20,7 @@ class Member:
     """A host that can hold the virtual IP.
 
     Attributes:
+        known: Whether the rest is current. If not, the host may or may not hold the address.
         answers: Whether kubefort-vip responds on the host.
         status: None if kubefort-vip does not respond, or responds in a format that this version cannot decode.
         clock: The host's clock minus the coordinator's in seconds, or None if unknown.
@@ -27,6 +29,7 @@ class Member:
 
     name: str
     connected: bool
+    known: bool
     answers: bool
     holds: bool
     status: VipStatus | None
@@ -37,10 +40,12 @@ class Member:
 def members(overview: Overview) -> tuple[Member, ...]:
     """Return the control-plane hosts of the cluster, sorted by name."""
     planes = [host for host in overview.known_hosts if host.role == CONTROL_PLANE and host.stage == "node"]
-    return tuple(_member(host) for host in sorted(planes, key=lambda host: host.name))
+    problems = overview.health.problems if overview.health else ()
+    late = {name for each in problems if each.reason in (AGENT_TIMEOUT, PENDING) for name in each.hosts}
+    return tuple(_member(host, late=host.name in late) for host in sorted(planes, key=lambda host: host.name))
 
 
-def _member(host: HostOverview) -> Member:
+def _member(host: HostOverview, *, late: bool) -> Member:
     status = host.status
     clock = status.facts.time - host.last_seen if status is not None and status.facts.time and host.last_seen else None
     raw = status.vip if status is not None else {}
@@ -48,17 +53,24 @@ def _member(host: HostOverview) -> Member:
     return Member(
         host.name,
         host.connected,
+        known=host.connected and status is not None and not status.vip_unknown and not late,
         answers=bool(raw),
         holds=host.connected and bool(raw.get("holder")),
         status=status_of(raw),
         clock=None if clock is None else round(clock, 3),
-        etcd=etcd.message if etcd is not None and not etcd.ok else "",
+        etcd=etcd.message if etcd is not None and etcd.failed else "",
     )
 
 
 def holders(overview: Overview) -> tuple[str, ...]:
     """Return the hosts that report holding the virtual IP. A healthy cluster has exactly one."""
     return tuple(member.name for member in members(overview) if member.holds)
+
+
+def is_holder_unknown(overview: Overview) -> bool:
+    """Return whether no host reports holding the virtual IP, but one that could not be asked may hold it."""
+    seen = members(overview)
+    return not any(each.holds for each in seen) and not all(each.known for each in seen)
 
 
 def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
@@ -117,7 +129,10 @@ def _facts(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
     if len(held) == 1 and held[0].status is not None:
         yield "Holder", f"{held[0].name}, for {duration(held[0].status.since_s)}: {held[0].status.reason}"
     else:
-        yield "Holder", " and ".join(each.name for each in held) or "none"
+        yield (
+            "Holder",
+            " and ".join(each.name for each in held) or ("none" if all(each.known for each in seen) else "unknown"),
+        )
     known = [each.status for each in seen if each.connected and each.status is not None]
     if known:
         yield "Group", f"VRID {_all(s.vrid for s in known)}, VRRP version {_all(s.version for s in known)}"
@@ -144,6 +159,7 @@ def _row(member: Member) -> tuple[str, ...]:
     status = member.status
     if not member.connected or status is None:
         why = "kubefort-vip runs an incompatible version" if member.answers else "kubefort-vip is not responding"
+        why = why if member.known else "no answer in time"
         why = why if member.connected else "the agent is not connected"
         return member.name, "unknown", *("-",) * 7, why
     own, now = status.priority, status.effective_priority

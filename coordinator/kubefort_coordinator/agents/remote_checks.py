@@ -22,11 +22,13 @@ class RemoteChecks(Generic[Question, Answer]):
 
     Attributes:
         silent: Host → since when it has neither acknowledged nor answered any question, in monotonic seconds.
+        unanswered: Host → since when it has answered no question, although it may have acknowledged them.
     """
 
     def __init__(self, notifier: Callable[[str], Notifier]) -> None:
         self._notifier = notifier
         self.silent: dict[str, float] = {}
+        self.unanswered: dict[str, float] = {}
         self._overdue: dict[str, tuple[str, Question]] = {}
         self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
 
@@ -45,6 +47,7 @@ class RemoteChecks(Generic[Question, Answer]):
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._open.setdefault(host, {})[id] = question, answer
         self.silent.setdefault(host, time.monotonic())
+        self.unanswered.setdefault(host, time.monotonic())
         self._notifier(host).notify()
         try:
             return await within(timeout if if_silent is None or host not in self._overdue else if_silent, answer)
@@ -64,7 +67,9 @@ class RemoteChecks(Generic[Question, Answer]):
 
     def answer(self, host: str, id: str, found: Answer) -> None:
         """Deliver a host's answer. Raises InvalidInput if the host was not asked, or answers too late."""
-        self.acknowledge(host, id)
+        if id in self.pending(host):
+            self.silent.pop(host, None)
+            self.unanswered.pop(host, None)
         _, answer = self._open.get(host, {}).get(id, (None, None))
         if host in self._overdue and self._overdue[host][0] == id:
             del self._overdue[host]

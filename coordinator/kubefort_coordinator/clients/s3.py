@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import KubefortError, Refused, describe
 from kubefort.model.cluster import S3
 from kubefort.system import tls
 
@@ -108,7 +108,7 @@ class Bucket:
             try:
                 return work(Minio(url.netloc, access, secret, secure=secure, region=region, http_client=pool))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:
-                why = f"{error.code}: {error.message}" if isinstance(error, S3Error) else str(error)[:300]
+                why = f"{error.code}: {error.message}" if isinstance(error, S3Error) else describe(error)[:300]
                 raise KubefortError(
                     f"{self} at {self.settings.endpoint}: {why}",
                     f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}",

@@ -28,8 +28,14 @@ REVISION_INTERVAL_S = 600.0
 def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
     """Return why the data of a host's member is unusable, according to its termination log; None if it is usable."""
     condition = _condition(coordinator, host)
-    cause = explain("etcd", condition.log) if condition is not None and not condition.ok else None
+    cause = explain("etcd", condition.log) if condition is not None and condition.failed else None
     return cause if cause is not None and cause.unusable else None
+
+
+def may_be_alive(coordinator: Coordinator, host: str) -> bool:
+    """Return whether a connected agent reports its member as healthy or only slow, whatever one request has shown."""
+    condition = _condition(coordinator, host)
+    return condition is not None and not condition.failed
 
 
 def reported(coordinator: Coordinator) -> dict[str, MemberHealth]:

@@ -11,8 +11,10 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.text import one_line
 from kubefort.system.retry import within
+from msgspec.structs import replace
 
 from kubefort_coordinator.clients.etcd.client import EtcdClient, Member, MemberStatus
+from kubefort_coordinator.cluster.etcd_repair import may_be_alive
 from kubefort_coordinator.context import Coordinator
 
 TIMEOUT_S = 2.0
@@ -36,7 +38,13 @@ async def read(coordinator: Coordinator) -> EtcdStatus:
                     listed[by_id.get(each.id) or _url(each, hosts)] = each
         statuses |= await _statuses(etcd, [url for url in listed if url not in statuses])
     members = (_member(url, hosts.get(url, ""), listed.get(url), statuses[url]) for url in listed or urls)
+    members = (replace(each, unknown=True) if _is_only_slow(coordinator, each) else each for each in members)
     return EtcdStatus(tuple(sorted(members, key=lambda each: each.name)))
+
+
+def _is_only_slow(coordinator: Coordinator, member: EtcdMember) -> bool:
+    """Return whether a member did not respond, although the agent, which probes it for longer, reports no fault."""
+    return bool(member.host) and not member.version and may_be_alive(coordinator, member.host)
 
 
 def _url(member: Member, hosts: dict[str, str]) -> str:

@@ -119,4 +119,5 @@ def _with_answer(host: HostOverview, answer: HostHealth) -> HostOverview:
         return host
     checked = {each.name for each in answer.conditions}
     conditions = (*answer.conditions, *(each for each in host.status.conditions if each.name not in checked))
-    return replace(host, status=replace(host.status, conditions=conditions, vip=answer.vip, checks=answer.checks))
+    status = replace(host.status, conditions=conditions, checks=answer.checks)
+    return replace(host, status=replace(status, vip=answer.vip, vip_unknown=answer.vip_unknown))

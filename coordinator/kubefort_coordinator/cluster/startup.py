@@ -41,6 +41,9 @@ class StartupWatch:
             return ""
         unhealthy = sorted((each for each in status.conditions if not each.ok), key=_rank)
         causes = [each for each in unhealthy if _rank(each) == _rank(unhealthy[0])]
+        if causes and all(each.unknown for each in causes):  # the agent reports a failure if the timeouts persist
+            self._progress = None
+            return ""
         counts, self._counts = self._counts, {k: v for k, v in self._counts.items() if _is_ok(status, k)}
         for each in causes:
             signature = explain(each.name, each.log)

@@ -12,7 +12,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable
 
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, describe_bug
 from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import within
@@ -61,7 +61,7 @@ async def run(coordinator: Coordinator) -> None:
             coordinator.services = ServiceProgress()
         except Exception as error:  # noqa: BLE001 - no Service may stop the coordinator
             LOG.error("the controller of Service addresses failed", trace=traceback.format_exc())
-            coordinator.services.error = f"{type(error).__name__}: {error}"
+            coordinator.services.error = describe_bug(error)
             await asyncio.sleep(RETRY_S)
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Literal
 
 import msgspec
-from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
 from kubefort.model.document import Document
 from kubefort.model.operation import OperationState
 from kubefort.system import log
@@ -326,7 +326,7 @@ class Runner:
         except Exception as error:
             LOG.exception("unexpected exception in a phase", operation=id)
             hint = "run `journalctl -u kubefort-coordinator` to see the traceback"
-            self._stop(id, KubefortError(f"internal error: {error!r}", hint), "failed")
+            self._stop(id, KubefortError(describe_bug(error), hint), "failed")
             return
         self._end(self._records.require_operation(id), status="succeeded")
 

@@ -178,7 +178,7 @@ class ChangeHosts(Phase):
             return ""
         status = coordinator.sessions.session(name).status
         member = status.condition("etcd") if status else None
-        in_quorum = self.stops_etcd and member is not None and member.ok
+        in_quorum = self.stops_etcd and member is not None and not member.failed
         if in_quorum and (wait := await etcd_members.prepare_stop(coordinator, host)):
             return f"{wait}, to revert {name} ({failure})"
         fields = {each.name: each.type for each in msgspec.structs.fields(HostRecord)}

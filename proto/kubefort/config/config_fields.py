@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import functools
+import json
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -134,14 +135,15 @@ def _walk(value: object, node: Any, path: str, minor: int) -> Iterator[Finding]:
     if isinstance(node, tuple):
         (expected, is_valid), since = _TYPES[node[0]], node[1]
         if not is_valid(value):
-            yield Finding(path, f"expected {expected}, found {value!r}")
+            yield Finding(path, f"expected {expected}, found {json.dumps(value, default=str)}")
         elif since > minor:
             yield Finding(path, f"has no effect before Kubernetes 1.{since}", "warning")
     elif "[]" in node and isinstance(value, list):
         for number, item in enumerate(value):
             yield from _walk(item, node["[]"], f"{path}[{number}]", minor)
     elif "[]" in node or not isinstance(value, Mapping):
-        yield Finding(path, f"expected {'a list' if '[]' in node else 'a mapping (key: value)'}, found {value!r}")
+        shape = "a list" if "[]" in node else "a mapping (key: value)"
+        yield Finding(path, f"expected {shape}, found {json.dumps(value, default=str)}")
     else:
         for key, item in value.items():
             if key not in node and "*" not in node:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from kubefort.model.health import UNKNOWN
 from kubefort.model.overview import HostGroup, HostOverview
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus
 
@@ -52,8 +53,10 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
     if host.connected and abs(clock_ahead(host)) > MAX_CLOCK_SKEW_S:
         yield Concern("ClockSkew"), None
     for condition in status.conditions:
-        if not condition.ok:
+        if condition.failed:
             yield Concern("ComponentUnhealthy", condition.name), condition
+        elif condition.unknown:
+            yield Concern(UNKNOWN, condition.name, "warning"), condition
     yield from _certificates(status, now)
     if host.paused_until > now:
         yield Concern("HostPaused", "", "warning"), None

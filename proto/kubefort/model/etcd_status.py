@@ -11,6 +11,7 @@ class EtcdMember(Document, frozen=True):
     Attributes:
         host: The host that runs the member, or "" if Kubefort does not manage it.
         healthy: The member responds, has a leader, and reports no error or alarm. Otherwise, `problem` says why not.
+        unknown: The member did not answer in time, and its host's agent has found no fault.
         db_size: The size of the database in bytes.
     """
 
@@ -23,6 +24,7 @@ class EtcdMember(Document, frozen=True):
     db_size: int = 0
     raft_index: int = 0
     problem: str = ""
+    unknown: bool = False
 
 
 class EtcdStatus(Document, frozen=True):

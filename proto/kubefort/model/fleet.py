@@ -22,6 +22,7 @@ EXAMPLES = 3
 """An overview describes this many hosts of each group, so that findings can give details."""
 EXAMPLE_BYTES = 2 << 20
 _RANKS = {state: rank for rank, state in enumerate(STATES)}
+_REPLACED = ("Ready", "Unknown")
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
@@ -90,7 +91,9 @@ def host_state(host: HostOverview, now: float) -> HostState:
         return "Paused"
     if host.status.observed_generation != host.generation or not host.status.converged:
         return "Converging"
-    return "Ready" if host.status.healthy else "NotReady"
+    if any(each.failed for each in host.status.conditions):
+        return "NotReady"
+    return "Ready" if host.status.healthy else "Unknown"
 
 
 def row_of(host: HostOverview, now: float, version: str = "") -> Row:
@@ -113,18 +116,20 @@ def row_of(host: HostOverview, now: float, version: str = "") -> Row:
 def _failed(health: ClusterHealth | None) -> dict[str, HostState]:
     failed: dict[str, HostState] = {}
     for each in reversed(health.problems if health else ()):
-        if each.severity == "error":
-            failed |= dict.fromkeys(each.hosts, "Unknown" if each.reason == AGENT_TIMEOUT else "NotReady")
+        if each.reason == AGENT_TIMEOUT:
+            failed |= dict.fromkeys(each.hosts, "Unknown")
+        elif each.severity == "error":
+            failed |= dict.fromkeys(each.hosts, "NotReady")
     return failed
 
 
 def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
-    """Return the rows with another state for each Ready host that an error of the health check names."""
+    """Return the rows with another state for each Ready or Unknown host that failed the health check or missed it."""
     failed = _failed(health)
     if not failed:
         return rows
     return [
-        row._replace(state=failed[row.name]) if row.name in failed and row.state == "Ready" else row for row in rows
+        row._replace(state=failed[row.name]) if row.name in failed and row.state in _REPLACED else row for row in rows
     ]
 
 
@@ -133,7 +138,7 @@ def with_states(overview: Overview) -> Overview:
     failed = _failed(overview.health)
     hosts = (
         msgspec.structs.replace(host, state=failed[host.name])
-        if host.name in failed and host.state == "Ready"
+        if host.name in failed and host.state in _REPLACED
         else host
         for host in overview.hosts
     )

@@ -18,6 +18,8 @@ COMPLETE_PHASE = "complete-bootstrap"
 CHECK_INTERVAL_S = 60.0
 """Each agent checks its host at least this often."""
 MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
+BUSY_PATIENCE_S = 60.0
+"""On a busy host, timeouts are an error only after they have lasted this long without a single answer."""
 
 # Reasons that agents report. docs/concepts/health.md describes every reason.
 DNS_TIMEOUT = "DNSTimeout"
@@ -26,6 +28,7 @@ LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
 SERVICE_UNREACHABLE = "ServiceUnreachable"
 NO_SERVICE_ROUTE = "NoRouteToServices"
 PROXY_UNHEALTHY = "KubeProxyUnhealthy"
+UNKNOWN = "HealthUnknown"
 CHECK_FAILED = "HealthCheckFailed"
 RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
 CONTAINERD_CONFIG = "ContainerdConfigIneffective"
@@ -69,11 +72,15 @@ class HostHealth(AgentReport, frozen=True):
     conditions   the host's components and container runtimes
     vip          the status of kubefort-vip; empty if it does not run on this host or does not respond
     checks       the failed checks of cluster DNS, the `kubernetes` Service and kube-proxy; `name` is the reason
+    vip_unknown  see NodeStatus
+    busy         the host is overloaded, which may explain a timeout
     """
 
     conditions: tuple[Condition, ...] = ()
     vip: dict[str, object] = {}
     checks: tuple[Check, ...] = ()
+    vip_unknown: bool = False
+    busy: bool = False
 
 
 class Problem(AgentReport, frozen=True):

@@ -57,7 +57,9 @@ class Condition(AgentReport, frozen=True):
     """The health of the component `name`.
 
     Attributes:
-        since: The Unix time at which it became unhealthy.
+        ok: The component answered that it is healthy.
+        unknown: It did not answer in time, but its host is busy. It is neither `ok` nor `failed`.
+        since: The Unix time since which it has not been `ok`.
         log: If the component exited, the log lines that explain why. See kubefort.model.crash_signatures.
         restarts: If it is unhealthy and has not run for long, how often it has been restarted. Only an increase has a
             meaning, because the count does not start at a known time.
@@ -69,6 +71,11 @@ class Condition(AgentReport, frozen=True):
     since: float = 0.0
     log: Annotated[tuple[str, ...], Limit(text=500)] = ()
     restarts: int | None = None
+    unknown: bool = False
+
+    @property
+    def failed(self) -> bool:
+        return not self.ok and not self.unknown
 
 
 class CertificateState(AgentReport, frozen=True):
@@ -162,6 +169,7 @@ class NodeStatus(AgentReport, frozen=True):
         converged: The host was observed to match the spec.
         pending: Why the host has not converged: an error first, then work in progress, then the remaining diff.
         preflight: The failed checks at the stage "enrolled", or None if they have not run for this generation.
+        vip_unknown: `vip` is empty only because kubefort-vip did not answer in time on a busy host.
         warnings: Problems that do not make the host unhealthy yet.
         kubelet: Reported only while a host waits to be adopted.
         service_addresses: None if the spec has no Service addresses, or if kubefort-vip does not respond.
@@ -189,6 +197,7 @@ class NodeStatus(AgentReport, frozen=True):
     booted: float = 0.0
     reboot_required: tuple[str, ...] | None = None
     checks: tuple[Check, ...] | None = None
+    vip_unknown: bool = False
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

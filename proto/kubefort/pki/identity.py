@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe
 from kubefort.system import files
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
     except (OSError, ValueError) as error:
         dropped = plain is not None and isinstance(error, (TimeoutError, ConnectionError, ssl.SSLEOFError))
         raise (NoHandshake if dropped else Unavailable)(
-            f"cannot connect to {address}: {error}",
+            f"cannot connect to {address}: {describe(error)}",
             "check the address, and run `systemctl status kubefort-coordinator` on that host",
         ) from error
     found = [load_certificate(der) for der in chain]

@@ -16,6 +16,7 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.model.cluster import Cluster, ComponentSettings
+from kubefort.model.health import BUSY_PATIENCE_S
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
 from kubefort.system import files
@@ -23,6 +24,7 @@ from kubefort.system.process import run
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import dns
 from kubefort_agent.reconcile import healthcheck, probes, servicecheck
+from kubefort_agent.reconcile.patience import Patience
 
 API, DNS = "127.77.0.1", "127.77.0.10"
 CLUSTER = Cluster("v1.34.3", service_subnets=("127.77.0.0/24",), components={"etcd": ComponentSettings("docker")})
@@ -52,7 +54,10 @@ class Network(asyncio.DatagramProtocol):
             self.transport.sendto(header + data[12:] + record, addr)
 
     async def reasons(self, cluster: Cluster = CLUSTER) -> list[str]:
-        return [check.name for check in await servicecheck.check_services(cluster, self.ca_file)]
+        return [
+            check.name
+            for check in await servicecheck.check_services(cluster, self.ca_file, Patience(self.ca_file.parent))
+        ]
 
 
 @contextlib.asynccontextmanager
@@ -143,8 +148,9 @@ async def test_frozen_servers_fail_both_checks(network: Network, monkeypatch: py
 async def test_a_host_without_a_route_to_services_reports_a_warning() -> None:
     code = (
         "import asyncio, pathlib; from kubefort.model.cluster import Cluster;"
-        "from kubefort_agent.reconcile.servicecheck import check_services;"
-        "print(*[(c.name, c.severity) for c in asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path()))])"
+        "from kubefort_agent.reconcile.servicecheck import Patience, check_services;"
+        "found = asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path(), Patience()));"
+        "print(*[(c.name, c.severity) for c in found])"
     )
     assert (await run("unshare", "--net", sys.executable, "-c", code)).stdout == "('NoRouteToServices', 'warning')\n"
 
@@ -155,7 +161,9 @@ async def test_a_running_grpc_server_passes_as_containerd(tmp_path: Path) -> Non
     server.add_insecure_port(f"unix:{tmp_path}/run/containerd/containerd.sock")
     await server.start()
     try:
-        found = await healthcheck.check_components(SPEC, [Probe("kubelet", "http://127.0.0.1:1/")], tmp_path)
+        found = await healthcheck.check_components(
+            SPEC, [Probe("kubelet", "http://127.0.0.1:1/")], tmp_path, Patience(tmp_path)
+        )
     finally:
         await server.stop(None)
     assert [(each.name, each.ok) for each in found] == [("kubelet", False), ("containerd", True)]
@@ -176,9 +184,90 @@ async def test_frozen_processes_are_found_although_the_last_report_was_healthy(
         cluster = msgspec.structs.replace(SPEC.cluster, kube_proxy={"healthzBindAddress": f"127.0.0.1:{port}"})
         wanted = [Probe(name, f"http://127.0.0.1:{port}/") for name in ("kubelet", "etcd")]
         reported = (Condition("kubelet", False, since=5.0, log=("panic",)), Condition("etcd", True))
-        found = await healthcheck.check_host(msgspec.structs.replace(SPEC, cluster=cluster), wanted, reported, tmp_path)
+        found = await healthcheck.check_host(
+            msgspec.structs.replace(SPEC, cluster=cluster), wanted, reported, tmp_path, Patience(tmp_path)
+        )
     assert [(each.name, each.ok, each.since, each.log) for each in found.conditions] == [
         ("kubelet", False, 5.0, ("panic",)),
         *((name, False, 0.0, ()) for name in ("etcd", "containerd", "docker")),
     ]
     assert [check.name for check in found.checks] == ["KubeProxyUnhealthy"]
+
+
+def overload(root: Path) -> None:
+    files.write(root / "proc/loadavg", "9000.00 20.00 10.00 2/900 4242\n")
+
+
+async def test_timeouts_on_a_busy_host_are_unknown_until_they_persist(
+    network: Network, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(probes, "TIMEOUT", 0.05)
+    monkeypatch.setattr(servicecheck, "TIMEOUT_S", 0.1)
+    files.write(tmp_path / "etc/kubernetes/pki/ca.crt", network.ca_file.read_text())
+    (tmp_path / "run/containerd").mkdir(parents=True)
+    overload(tmp_path)
+    now, network.drop = [0.0], 100
+    patience = Patience(tmp_path, lambda: now[0])
+    with (
+        socket.create_server(str(tmp_path / "run/containerd/containerd.sock"), family=socket.AF_UNIX),
+        socket.create_server((API, 0)) as slow,
+    ):
+        port = slow.getsockname()[1]
+        monkeypatch.setattr(servicecheck, "HTTPS_PORT", port)
+        cluster = msgspec.structs.replace(SPEC.cluster, kube_proxy={"healthzBindAddress": f"{API}:{port}"})
+        spec = msgspec.structs.replace(SPEC, cluster=cluster)
+        wanted = [Probe("kubelet", f"http://{API}:{port}/"), Probe("kube-scheduler", "http://127.0.0.1:1/")]
+        first = await healthcheck.check_host(spec, wanted, (), tmp_path, patience)
+        now[0] = BUSY_PATIENCE_S
+        later = await healthcheck.check_host(spec, wanted, (), tmp_path, patience)
+    assert first.busy
+    assert [each.name for each in first.conditions if each.unknown] == ["kubelet", "containerd"]
+    assert [each.name for each in first.conditions if each.failed] == ["kube-scheduler"]  # it refuses connections
+    assert [(each.name, each.severity) for each in first.checks] == [("HealthUnknown", "warning")] * 3
+    assert all(each.failed for each in later.conditions)
+    assert [each.name for each in later.checks] == ["KubeProxyUnhealthy", "DNSTimeout", "ServiceUnreachable"]
+
+
+@pytest.mark.parametrize(
+    ("busy", "answers", "expected"),
+    [
+        (False, [None, "200 OK\r\n\r\nok"], "ok"),
+        (False, [None, None], "failed"),
+        (True, [None, None], "unknown"),
+        (True, ["500 Error\r\n\r\n[+]ping ok\n[-]etcd failed: reason withheld"], "unknown"),
+        (False, ["500 Error\r\n\r\n[+]ping ok\n[-]etcd failed: reason withheld"], "failed"),
+        (True, ["500 Error\r\n\r\n[-]etcd failed: reason withheld\n[-]shutdown failed"], "failed"),
+        (True, ["503 Unavailable\r\n\r\nno leader"], "failed"),
+    ],
+)
+async def test_what_a_probe_concludes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, busy: bool, answers: list[str | None], expected: str
+) -> None:
+    """Each connection gets the next answer. None is silence, and only then is the timeout short."""
+    left = [*answers]
+    monkeypatch.setattr(probes, "TIMEOUT", 30.0 if left[0] else 0.05)
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        answer = left.pop(0) if left else None
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
+            await reader.readuntil(b"\r\n\r\n")
+            if answer is None:
+                await reader.read()
+            else:
+                writer.write(f"HTTP/1.0 {answer}".encode())
+
+    attempt = probes.Prober._attempt
+
+    def counted(self: probes.Prober, probe: Probe) -> Condition | Exception:
+        found = attempt(self, probe)
+        monkeypatch.setattr(probes, "TIMEOUT", 30.0 if answers[-1] else 0.05)
+        return found
+
+    monkeypatch.setattr(probes.Prober, "_attempt", counted)
+    if busy:
+        overload(tmp_path)
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        with contextlib.closing(probes.Prober(tmp_path)) as prober:
+            (found,) = await prober.check([Probe("x", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")])
+    assert [name for name in ("ok", "unknown", "failed") if getattr(found, name)] == [expected]

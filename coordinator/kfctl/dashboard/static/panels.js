@@ -63,17 +63,22 @@ export function Etcd({ etcd, more }) {
   const voters = etcd.members.filter((each) => !each.learner);
   const healthy = voters.filter((each) => each.healthy).length;
   const leader = etcd.members.some((each) => each.leader);
+  const unknown = voters.filter((each) => each.unknown).length;
+  const health = (each) => {
+    if (each.unknown) return html`<${Status} word="Unknown" />`;
+    return html`<${Status} word=${each.healthy ? "Healthy" : "Unhealthy"} tone=${each.healthy ? "good" : "bad"} />`;
+  };
   const role = (each) => (each.leader ? html`<b>Leader</b>` : each.learner ? "Learner" : each.healthy ? "Follower" : "–");
   const columns = [
     ["Member", (each) => (each.host ? html`<${Host} name=${each.host} />` : each.name), "name"],
-    ["Status", (each) => html`<${Status} word=${each.healthy ? "Healthy" : "Unhealthy"} tone=${each.healthy ? "good" : "bad"} />`],
+    ["Status", health],
     ["Role", role],
     ["Version", (each) => each.version || "–"],
     ["Database", (each) => (each.dbSize ? size(each.dbSize) : "–"), "number"],
     ["Raft index", (each) => (each.raftIndex ? number(each.raftIndex) : "–"), "number optional"],
     ["Problem", (each) => each.problem, "muted"],
   ];
-  const aside = voters.length ? `${healthy} of ${voters.length} healthy, ${Math.floor(voters.length / 2) + 1} needed${leader ? "" : ", no leader"}` : "";
+  const aside = voters.length ? `${healthy} of ${voters.length} healthy, ${Math.floor(voters.length / 2) + 1} needed${unknown ? `, ${unknown} unknown` : leader ? "" : ", no leader"}` : "";
   return html`<${Panel} title="etcd" aside=${aside} more=${more}>
     ${etcd.error && html`<${Note}><${Status} word="Not current" tone="warn" /> ${etcd.error}<//>`}
     <${Table} columns=${columns.slice(0, more ? 5 : undefined)} rows=${etcd.members} rowKey=${(each) => each.name}

@@ -65,7 +65,7 @@ function Host({ host, loading, error, ...view }) {
   const { facts } = view;
   const health = (each) => {
     if (each.ok === null) return html`<span class="muted">Not reported</span>`;
-    if (!view.connected) return html`<${Status} word="Unknown" />`;
+    if (!view.connected || each.unknown) return html`<${Status} word="Unknown" />`;
     return html`<${Status} word=${each.ok ? "Healthy" : "Unhealthy"} tone=${each.ok ? "good" : "bad"} />`;
   };
   const columns = [

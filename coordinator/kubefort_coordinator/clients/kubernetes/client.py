@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import TypeVar
 from urllib.parse import quote, urlencode
 
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.document import Object
 from kubefort.model.text import abridged, one_line, printable
 
@@ -107,7 +107,7 @@ class KubernetesClient:
                 )
                 found = read(server, response)
             except Unavailable as error:
-                failure = failure if isinstance(failure, Unexplained) else error
+                failure = failure if isinstance(failure, (Unexplained, TimedOut)) else error
                 continue
             self._responded[self.servers] = index
             return found
@@ -417,7 +417,8 @@ def _document(server: str, response: http.Response) -> Object:
     if (response.code, reason) == (500, ""):
         raise Unexplained(f"{server} returned an error (500): {message or 'no reason given'}")
     if response.code in _BUSY:
-        raise Unavailable(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")
+        kind = TimedOut if response.code in (429, 504) else Unavailable
+        raise kind(f"{server} is unavailable ({response.code}): {message or reason or 'no reason given'}")
     raise ApiError(response.code, reason, message)
 
 

@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import dataclass
 from typing import Any
 
-from kubefort.errors import Unavailable
+from kubefort.errors import TimedOut, Unavailable, describe
 from kubefort.system import syscalls, tls
 from kubefort.system.retry import within
 
@@ -89,7 +89,7 @@ async def request(
     try:
         return await within(timeout, _send(context, server, method, path, body, content_type, timeout, accept))
     except (TimeoutError, httpx.TimeoutException) as error:
-        raise Unavailable(f"request to {server} timed out after {timeout:g} s") from error
+        raise TimedOut(f"request to {server} timed out after {timeout:g} s") from error
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:  # httpx does not wrap every ssl.SSLError.
         raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
 
@@ -174,4 +174,4 @@ def _describe(error: BaseException) -> str:
         if isinstance(cause, OSError) and cause.errno:
             return os.strerror(cause.errno) if cause.errno > 0 else str(cause)  # Resolver errors are negative.
         cause = cause.__cause__ or cause.__context__
-    return str(error) or type(error).__name__
+    return describe(error)

@@ -25,7 +25,7 @@ from kubefort_coordinator.util.text import format_names
 LIVE_WORKERS = 20
 """A quick check asks all control-plane hosts, and this many workers. A fleet with no more workers is small."""
 
-THOROUGH = Timeouts(silent_s=2.0, checking_s=math.inf, total_s=15.0)
+THOROUGH = Timeouts(silent_s=hosts.SILENT_ERROR_S, checking_s=math.inf, total_s=15.0)
 SMALL = Timeouts(silent_s=1.5, checking_s=1.0)
 """A few hosts are often virtual machines that share processors, and their median says little."""
 LARGE = Timeouts(silent_s=0.5, checking_s=0.4)
@@ -35,7 +35,7 @@ LARGE_AND_UNHEALTHY = Timeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
 API_REUSE_S, API_MAX_AGE_S = 5.0, 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
-_FINE = ("Ready", "Paused")
+_FINE = ("Ready", "Paused", "Unknown")
 
 
 class Checker:
@@ -46,6 +46,7 @@ class Checker:
         self._api: Latest[cluster.ApiResult] = Latest()
         self._turn = 0
         self._first_skipped = ""
+        self._api_timeouts: tuple[float, float] | None = None
 
     async def check(
         self, rows: Sequence[fleet.Row], query: fleet.HostQuery, *, thorough: bool
@@ -57,13 +58,13 @@ class Checker:
         fresh = thorough or small
         reading = None
         if fresh or self._api.age > API_REUSE_S:
-            reading = self._api.refresh(lambda: cluster.check_api(coordinator), share=not fresh)
+            reading = self._api.refresh(self._read_api, share=not fresh)
         chosen = self._choose(rows, query, thorough=thorough)
         answers = await hosts.ask(coordinator, chosen, timeouts)
         self._first_skipped = next(iter(answers.skipped), self._first_skipped)
         answers.timed_out += self._still_silent(rows, {*chosen})
         failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
-        problems = hosts.unchecked(answers)
+        problems = hosts.unchecked(coordinator, answers)
         found = hosts.failed_checks(failed)
 
         if reading is not None:
@@ -72,12 +73,14 @@ class Checker:
             answered = answers.answered.values()
             decided = (
                 any(_is_certain(each.reason, each.severity) for each in (*problems, *found))
-                or any(not each.ok for answer in answered for each in answer.conditions)
+                or any(each.failed for answer in answered for each in answer.conditions)
                 or any(row.state not in _FINE for row in rows if row.name not in answers.answered)
             )
             if not reading.done() and not has_previous and not decided:
                 await asyncio.wait({reading})
         api, age = self._api_result(reading, fresh=fresh)
+        if self._is_api_only_slow(api, rows, answers):
+            api = api._replace(problems=[replace(each, severity="warning") for each in api.problems])
         problems += (*api.problems, *await cluster.downgrade_dns_failures(coordinator, api.states, found))
         if unchecked:
             message, detail = f"not checked yet: {format_names(unchecked)}", "the agent has just started, or is too old"
@@ -85,6 +88,25 @@ class Checker:
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
         return answers.answered, ClusterHealth(tuple(problems), len(answers.answered), round(age))
+
+    def _is_api_only_slow(self, api: cluster.ApiResult, rows: Sequence[fleet.Row], answers: hosts.Answers) -> bool:
+        """Return whether a busy control-plane host explains that the API timed out, and has not done so for long."""
+        if not api.timed_out:
+            return False
+        now = self._coordinator.monotonic()
+        first, last = self._api_timeouts or (now, now)
+        first = first if now - last < health.BUSY_PATIENCE_S else now  # nobody looked in between
+        self._api_timeouts = first, now
+        planes = [row.name for row in rows if row.traits.role == CONTROL_PLANE and row.state in _FINE]
+        found = [answers.answered.get(name) for name in planes]
+        busy = any(each is None or (each.busy and not any(c.failed for c in each.conditions)) for each in found)
+        return busy and now - first < health.BUSY_PATIENCE_S
+
+    async def _read_api(self) -> cluster.ApiResult:
+        result = await cluster.check_api(self._coordinator)
+        if not result.timed_out:
+            self._api_timeouts = None
+        return result
 
     def _api_result(
         self, reading: asyncio.Task[cluster.ApiResult] | None, *, fresh: bool
@@ -100,7 +122,7 @@ class Checker:
         pending = Problem(health.PENDING, message, detail, "kfctl doctor    # waits for the result", (), "warning")
         if previous is None:
             return cluster.ApiResult([], [pending]), 0.0
-        return cluster.ApiResult(previous.states, [*previous.problems, pending]), self._api.age
+        return previous._replace(problems=[*previous.problems, pending]), self._api.age
 
     def _choose(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, *, thorough: bool) -> list[str]:
         """Return the hosts to ask. In a large fleet, workers take turns after those that are selected or suspect."""
@@ -124,7 +146,7 @@ class Checker:
 
     def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
-        silent, since = self._coordinator.health_checks.silent, time.monotonic() - THOROUGH.silent_s
+        silent, since = self._coordinator.health_checks.silent, time.monotonic() - SMALL.silent_s
         others = (row.name for row in rows if row.name in silent and row.state != "Unreachable")
         return [name for name in others if name not in asked and silent[name] <= since]
 
@@ -141,7 +163,7 @@ class Checker:
         if not names:
             return found
         message, why = f"could not check {format_names(names)}", "kubefort-agent was disconnected when the check began"
-        problem = Problem(health.AGENT_TIMEOUT, message, why, "kfctl doctor    # check again", names)
+        problem = Problem(health.AGENT_TIMEOUT, message, why, "kfctl doctor    # check again", names, "warning")
         return replace(found, problems=(problem, *found.problems))
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, TimedOut
 from kubefort.model import health
 from kubefort.model.health import Problem
 from kubefort.system.retry import within
@@ -29,8 +30,11 @@ STAGGER_S = 0.1
 
 
 class ApiResult(NamedTuple):
+    """`timed_out` means that the only problem is that the API did not answer in time."""
+
     states: Sequence[AddonState]
     problems: Sequence[Problem]
+    timed_out: bool = False
 
 
 async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
@@ -56,14 +60,20 @@ async def check_api(coordinator: Coordinator) -> ApiResult:
         workloads = (state.problem for state in states if state.problem)
         return ApiResult(states, [*nodes, *drift.problems(coordinator), *policies, *workloads])
 
+    async def read_or_repeat() -> ApiResult:
+        with contextlib.suppress(TimedOut):
+            return await read()
+        return await read()
+
     if not members:
         return ApiResult([], [])
     try:
-        return await within(API_TIMEOUT_S, read())
+        return await within(API_TIMEOUT_S, read_or_repeat())
     except (KubefortError, TimeoutError) as error:
         detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
         message = "nodes and add-ons could not be checked through the Kubernetes API"
-        return ApiResult([], [Problem(health.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")])
+        problem = Problem(health.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")
+        return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
 
 
 async def _ready_client(coordinator: Coordinator) -> KubernetesClient:

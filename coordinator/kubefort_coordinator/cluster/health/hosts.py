@@ -19,7 +19,9 @@ from kubefort_coordinator.util import background
 from kubefort_coordinator.util.fan_out import fan_out
 from kubefort_coordinator.util.text import format_names
 
-ANSWER_TIMEOUT_S = 8.0
+SILENT_ERROR_S = 10.0
+"""An agent that has not even acknowledged a check for this long is not just slow. Its stream ends after 15 s."""
+ANSWER_TIMEOUT_S = 12.0
 SILENT_TIMEOUT_S = 0.2
 """For a host that has still not answered an earlier check."""
 AT_ONCE = 128
@@ -36,6 +38,7 @@ _FIREWALL = "on {host}: ip route; nft list ruleset    # check the routes to pods
 _TEXTS = {
     # reason: message, command
     health.DNS_TIMEOUT: ("cluster DNS does not respond", f"{_DNS}\n{_FIREWALL}"),
+    health.UNKNOWN: ("a check got no answer in time, probably because of the load", "on {host}: uptime; top"),
     health.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
     health.LOCAL_DNS_FAILED: (
         "the DNS server in kubelet's clusterDNS setting fails",
@@ -125,10 +128,20 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
     return answers
 
 
-def unchecked(answers: Answers) -> list[Problem]:
-    """Report the hosts whose current health is unknown."""
-    found = []
-    if hosts := tuple(sorted(answers.timed_out)):
+def unchecked(coordinator: Coordinator, answers: Answers) -> list[Problem]:
+    """Report the hosts whose current health is unknown. That is an error only if it has lasted."""
+    found, checks, now = [], coordinator.health_checks, time.monotonic()
+    stuck = {
+        name
+        for name in answers.timed_out
+        if now - checks.silent.get(name, now) >= SILENT_ERROR_S
+        or now - checks.unanswered.get(name, now) >= health.BUSY_PATIENCE_S
+    }
+    if hosts := tuple(sorted({*answers.timed_out} - stuck)):
+        message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
+        detail, command = "the host may be busy; the previous result is shown", f"kfctl doctor {hosts[0]}"
+        found.append(Problem(health.AGENT_TIMEOUT, message, detail, command, hosts, "warning"))
+    if hosts := tuple(sorted(stuck)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = "no answer to a health check, so the reported state may be out of date"
         command = f"on {hosts[0]}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"

@@ -53,7 +53,7 @@ PROGRESS = _add(
     "operation_progress_timestamp_seconds", "kind", "When the slowest running operation last started or ended a phase."
 )
 VIP_HOLDERS = _add("cluster_vip_holders", "", "Hosts that report holding the virtual IP. Absent without a virtual IP.")
-VIP_UNKNOWN = _add("cluster_vip_unknown_hosts", "", "Hosts that might hold the virtual IP, but are not connected.")
+VIP_UNKNOWN = _add("cluster_vip_unknown_hosts", "", "Hosts that might hold the virtual IP, but cannot be asked.")
 ADDRESS_HOLDERS = _add("service_address_holders", "address service", "Hosts that report holding a Service address.")
 ADDRESS_PROBLEMS = _add("service_address_problems", "reason", "Problems of Service addresses, as in kfctl doctor.")
 FLEET_CA_EXPIRY = _add("fleet_ca_expiration_timestamp_seconds", "", "Expiry of the fleet CA.")
@@ -70,13 +70,13 @@ BACKUP_OUTDATED = _add(
 HOST = _add("host_info", "host role kubernetes_version agent_version", "Always 1.")
 CONNECTED = _add("host_connected", "host", "1 if the agent is connected.")
 CONVERGED = _add("host_converged", "host", "1 if the host matches its current spec.")
-HEALTHY = _add("host_healthy", "host", "1 if all components of the host are healthy.")
+HEALTHY = _add("host_healthy", "host", "1 if no component of the host has failed.")
 DRIFT = _add("host_drift_repairs_total", "host", "Resources that the agent restored after drift.")
 EXPIRY = _add(
     "host_certificate_expiration_timestamp_seconds", "host", "Earliest expiry of a certificate or CA of the host."
 )
 COMPONENT = _add(
-    "host_component_healthy", "host component", "1 if the component is healthy. For a worker, present only while 0."
+    "host_component_healthy", "host component", "0 if the component has failed. For a worker, present only while 0."
 )
 PENDING = _add("host_pending_resources", "host", "Reasons why the host has not converged. Absent if there is none.")
 LAST_SEEN = _add("host_last_seen_timestamp_seconds", "host", "Last report of a disconnected host to this leader.")

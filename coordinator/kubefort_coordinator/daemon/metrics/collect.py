@@ -139,7 +139,7 @@ def _vip(coordinator: Coordinator, cluster: ClusterRecord) -> Iterator[Sample]:
     candidates = vip.candidates(coordinator)
     for host in candidates:
         session, status = coordinator.sessions.session(host.name), vip.reported(coordinator, host.name)
-        if session.connections > 0 and session.status is not None:
+        if session.connections > 0 and session.status is not None and not session.status.vip_unknown:
             holds = status is not None and status.holder
             held += holds
             yield catalog.VIP_HOLDER, holds, (host.name,)

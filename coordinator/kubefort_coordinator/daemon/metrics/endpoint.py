@@ -15,7 +15,7 @@ import zlib
 from collections.abc import Iterable
 
 import h11
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import KubefortError, Refused, describe
 from kubefort.pki import identity
 from kubefort.system import log
 
@@ -111,7 +111,7 @@ class Endpoint:
                     await writer.wait_closed()
                     return
             except (OSError, EOFError, asyncio.LimitOverrunError, h11.ProtocolError, KubefortError) as error:
-                self._log.warning("scrape failed", connection.address, error=str(error)[:200] or type(error).__name__)
+                self._log.warning("scrape failed", connection.address, error=describe(error)[:200])
         connection.close()
 
     async def _answer(

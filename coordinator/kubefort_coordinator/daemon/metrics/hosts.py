@@ -80,7 +80,7 @@ def _reported(host: HostOverview, status: NodeStatus) -> Iterator[Sample]:
     components: dict[str, bool] = {}
     for each in status.conditions:
         component = each.name if each.name in COMPONENTS else OTHER
-        components[component] = each.ok and components.get(component, True)
+        components[component] = not each.failed and components.get(component, True)
     yield catalog.HEALTHY, all(components.values()), name
     for component, healthy in components.items():
         if not healthy or host.role == CONTROL_PLANE:

@@ -36,9 +36,9 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
             f"cannot rebuild the only etcd member, on {host.name}: there is no other member to copy the data from",
             f"check /var/lib/etcd on {host.name}; if the data is lost, run `kfctl etcd restore SNAPSHOT`",
         )
-    if own is not None and own.healthy and not arguments.force:
+    if own is not None and etcd_repair.may_be_alive(coordinator, host.name) and not arguments.force:
         raise Refused(
-            f"the etcd member on {host.name} is healthy",
+            f"the etcd member on {host.name} is {'healthy' if own.healthy else 'slow, but has not failed'}",
             f"run `kfctl etcd rebuild {host.name} --force` to rebuild it anyway",
         )
 

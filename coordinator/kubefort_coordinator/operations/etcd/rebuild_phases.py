@@ -64,6 +64,8 @@ class RetireEtcdMember(Phase):
             lost = etcd_repair.damage(coordinator, host.name) is not None
             if (own.is_learner and not lost) or (healthy and not self.force):
                 return ""
+            if not self.force and etcd_repair.may_be_alive(coordinator, host.name):
+                return f"the etcd member on {host.name} to answer, because its agent reports no fault"
             blocker = remove_blocker(health, own.id, forced=self.force)
             if blocker:
                 return f"the other etcd members ({blocker})"

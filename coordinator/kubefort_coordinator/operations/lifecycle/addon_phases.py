@@ -39,9 +39,15 @@ ERROR_TIMEOUT_S, WARNING_TIMEOUT_S = 120.0, 20.0
 RESOLVED_S = 30.0
 """A reason that was not seen for this long gets a new timer. Shorter gaps occur while a pod is crash-looping."""
 
-_FATAL = {health.ADDON_NOT_READY: True, health.ADDON_UNSCHEDULABLE: False, health.LOCAL_DNS_FAILED: False}
+_FATAL = {
+    health.ADDON_NOT_READY: True,
+    health.ADDON_UNSCHEDULABLE: False,
+    health.LOCAL_DNS_FAILED: False,
+    health.UNKNOWN: True,
+    health.AGENT_TIMEOUT: True,
+}
 """Reasons whose severity does not decide. Unschedulable pods may need a node that can only join after `init`, and
-the operator installs a node-local DNS cache afterwards."""
+the operator installs a node-local DNS cache afterwards. What is unknown has not passed."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +92,7 @@ class WaitForAddons(Phase):
         if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
             # CoreDNS is unschedulable, which is reported already.
             failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]
-        failed += hosts.unchecked(answers)
+        failed += hosts.unchecked(coordinator, answers)
         return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 
     def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:

@@ -89,7 +89,7 @@ def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     rest = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
     session = coordinator.sessions.session(host.name)
     condition = session.status.condition("etcd") if session.status and session.connections else None
-    unhealthy = condition is None or not condition.ok
+    unhealthy = condition is None or condition.failed
     if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
         return
     raise Refused(fault_tolerance_warning(host.name, len(rest), len(rest)), FORCE.format(host.name))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
-from kubefort.errors import Unavailable
+from kubefort.errors import Unavailable, describe
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, endpoint, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
@@ -94,7 +94,7 @@ async def _check_san(context: ssl.SSLContext, address: str, name: str) -> str:
     except ssl.SSLCertVerificationError:
         return f"the API server at {address} to serve a certificate for {name}"
     except (OSError, TimeoutError) as error:
-        raise Unavailable(f"cannot connect to the API server at {address}: {error or 'timed out'}") from error
+        raise Unavailable(f"cannot connect to the API server at {address}: {describe(error)}") from error
     writer.transport.abort()
     return ""
 

@@ -13,9 +13,9 @@ from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output import diagnosis
 from kfctl.output.status import hosts as hosts_table
-from kubefort.errors import Unavailable
+from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
-from kubefort.model.health import HostHealth
+from kubefort.model.health import BUSY_PATIENCE_S, HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
@@ -216,11 +216,55 @@ async def test_everything_that_could_not_be_checked_is_reported(
     running.world.host_named("cp-1").health = None
     running.world.coordinator.sessions.session("w-1").checks_health = False
     assert await reasons(running) == [
-        ("AgentNotResponding", "error", "cp-1"),
+        ("AgentNotResponding", "warning", "cp-1"),
         ("HealthCheckUnsupported", "warning", "w-1"),
         ("APICheckFailed", "error", ""),
     ]
     assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["Unknown", "Ready"]
+    running.world.coordinator.health_checks.unanswered["cp-1"] -= BUSY_PATIENCE_S
+    assert ("AgentNotResponding", "error", "cp-1") in await reasons(running)
+
+
+async def test_a_slow_component_is_unknown_and_not_an_error(running: Running) -> None:
+    await bootstrap(running)
+    running.world.host_named("w-1").health = HostHealth((Condition("kubelet", False, "slow", unknown=True),))
+    assert await reasons(running) == [("HealthUnknown", "warning", "w-1")]
+    assert (await checked(running)).summary.states == {"Ready": 1, "Unknown": 1}
+
+
+async def test_api_timeouts_are_an_error_unless_a_busy_host_explains_them(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bootstrap(running)
+    get, timeouts, now = running.fakes.kubernetes.get, 0, 0.0
+
+    async def slow(kind: str, name: str, *more: Any) -> Any:
+        nonlocal timeouts
+        if name == "coredns" and (timeouts := timeouts - 1) >= 0:
+            raise TimedOut("no answer")
+        return await get(kind, name, *more)
+
+    monkeypatch.setattr(running.fakes.kubernetes, "get", slow)
+    running.world.coordinator.monotonic = lambda: now
+    for seconds, busy, count, severity in (
+        (0, False, 1, ""),
+        (0, False, 2, "error"),
+        (0, True, 0, ""),
+        (0, True, 2, "warning"),
+        (3600, True, 2, "warning"),
+        (BUSY_PATIENCE_S / 2, True, 2, "warning"),
+        (BUSY_PATIENCE_S / 2, True, 2, "error"),
+    ):
+        now, timeouts = now + seconds, count
+        running.world.host_named("cp-1").health = HostHealth(busy=busy)
+        assert await reasons(running) == [("APICheckFailed", severity, "")] * bool(severity)
+
+
+@pytest.mark.usefixtures("fast")
+async def test_a_join_does_not_succeed_on_checks_that_are_unknown(running: Running) -> None:
+    await bootstrap(running)
+    _, id = await running.join("w-2", "worker", health=HostHealth(checks=(Check("HealthUnknown", "warning", "slow"),)))
+    assert (await running.end(id)).status == "failed"
 
 
 @pytest.mark.usefixtures("agent")
@@ -297,7 +341,7 @@ async def test_a_host_that_reconnects_during_the_check_does_not_count_as_checked
 
     await world.host_named("w-1").stop()
     monkeypatch.setattr(hosts, "ask", ask_and_reconnect)
-    assert ("AgentNotResponding", "error", "w-1") in await reasons(running)
+    assert ("AgentNotResponding", "warning", "w-1") in await reasons(running)
 
 
 async def test_an_answer_that_omits_a_component_does_not_hide_its_reported_failure(running: Running) -> None:
@@ -333,7 +377,7 @@ async def test_an_oversized_answer_counts_as_no_answer(running: Running, monkeyp
     await bootstrap(running)
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 2.0)
     running.world.host_named("w-1").health = HostHealth(vip={"padding": "x" * 2**20})
-    assert ("AgentNotResponding", "error", "w-1") in await reasons(running)
+    assert ("AgentNotResponding", "warning", "w-1") in await reasons(running)
 
 
 async def test_a_node_that_joined_with_kubeadm_and_is_not_ready_is_a_warning(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -82,6 +83,7 @@ class Fleet(Notifier):
 async def large(running: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
     """Sixty hosts. Nothing times out by itself, so a test hangs if the coordinator waits for what it must not."""
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 3600.0)
+    monkeypatch.setattr(hosts, "SILENT_ERROR_S", 1000.0)
     monkeypatch.setattr(cluster, "API_TIMEOUT_S", 3600.0)
     monkeypatch.setattr(checker, "LARGE_AND_UNHEALTHY", hosts.Timeouts(0.5, 1.0, limit_s=1.0))
     async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
@@ -136,11 +138,13 @@ async def test_hosts_that_are_not_asked_are_judged_by_their_own_check(large: Fle
 
 async def test_a_frozen_or_slow_host_is_reported_and_not_waited_for(large: Fleet) -> None:
     large.frozen, large.slow = {"h-1"}, {"h-2"}
-    late = [("AgentNotResponding", "error", 1), ("HealthCheckPending", "warning", 1)]
+    late = [("AgentNotResponding", "warning", 1), ("HealthCheckPending", "warning", 1)]
     query = HostQuery(names=tuple(large.names[:10]))
     assert await large.found(query) == late
     large.report("h-2", DNS)  # the result of its check
     assert await large.found(query) == [*late, ("DNSTimeout", "error", 1)]
+    large.coordinator.health_checks.silent["h-1"] -= hosts.SILENT_ERROR_S
+    assert ("AgentNotResponding", "error", 1) in await large.found(query)
 
 
 async def test_status_waits_for_the_verdict_if_most_hosts_are_still_checking(large: Fleet) -> None:
@@ -155,6 +159,7 @@ async def test_status_waits_for_the_verdict_if_most_hosts_are_still_checking(lar
 
 async def test_doctor_asks_every_selected_host(large: Fleet) -> None:
     large.frozen = {"h-59"}
+    large.coordinator.health_checks.silent["h-59"] = time.monotonic() - hosts.SILENT_ERROR_S
     assert await large.found(HostQuery(selector="zone=b", limit=0), thorough=True) == [
         ("AgentNotResponding", "error", 1)
     ]
@@ -163,6 +168,7 @@ async def test_doctor_asks_every_selected_host(large: Fleet) -> None:
 
 async def test_a_host_that_missed_a_check_is_reported_whatever_is_selected(large: Fleet) -> None:
     large.frozen, silent = {"h-59"}, [("AgentNotResponding", "error", 1)]
+    large.coordinator.health_checks.silent["h-59"] = time.monotonic() - hosts.SILENT_ERROR_S
     assert await large.found(NO_HOSTS, thorough=True) == silent
     assert await large.found(HostQuery(names=("h-1",))) == silent
     checks = large.coordinator.health_checks

@@ -317,7 +317,7 @@ async def test_internal_error_is_reported_and_does_not_stop_the_loop(host: Host)
     life.wanted.resources = lambda spec, facts: 1 / 0  # type: ignore[assignment,method-assign,return-value]
     assert not await life.cycle(SPEC)
     assert life.report.status().pending == (
-        Pending("", reasons.RECONCILE_FAILED, "ZeroDivisionError: division by zero"),
+        Pending("", reasons.RECONCILE_FAILED, "internal error (ZeroDivisionError): division by zero"),
     )
 
 

@@ -115,6 +115,21 @@ async def test_significant_status_change_is_sent_at_once(bench: Bench) -> None:
     assert bench.report.status().vip == {}
 
 
+@pytest.mark.parametrize("busy", [True, False])
+async def test_a_timeout_on_a_busy_host_leaves_the_holder_unknown(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, busy: bool
+) -> None:
+    async def slow() -> dict[str, object]:
+        raise TimeoutError
+
+    await bench.poll(state="active", holder=True)
+    monkeypatch.setattr(client, "status", slow)
+    monkeypatch.setattr(bench.report.patience, "is_busy", lambda: busy)
+    await bench.poll()
+    assert (bench.report.status().vip, bench.report.status().vip_unknown) == ({}, busy)
+    assert bench.report.changed.is_set()
+
+
 @pytest.mark.parametrize("changes", [{"role": "worker"}, {"stage": "etcd"}, {"cluster": Cluster("v1.36.2")}])
 async def test_host_without_kubefort_vip_is_not_polled(bench: Bench, changes: dict[str, Any]) -> None:
     await bench.poll(state="active", holder=True)

@@ -70,3 +70,9 @@ def slow(now: int) -> NodeStatus:
 )
 def test_slow_host_is_waited_for(reports: Reports, seconds: int) -> None:
     assert verdict(reports, seconds) is None
+
+
+def test_time_in_which_the_health_is_unknown_does_not_count() -> None:
+    slow = status(Condition("etcd", False, "no response", unknown=True), down("kube-apiserver"))
+    assert verdict(lambda now: slow, 1000) is None
+    assert verdict(lambda now: slow if now < 500 else status(down("etcd")), 1000) == (500 + STALLED_S, "etcd")

@@ -5,6 +5,7 @@ import pytest
 from kfctl.output.diagnosis import findings, unhealthy
 from kfctl.output.status import page
 from kubefort.model.cluster import Cluster, EtcdSnapshots
+from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, Pending
 
@@ -27,6 +28,22 @@ def test_no_holder_and_two_holders_are_errors() -> None:
     both = overview(host("cp1", True), host("cp2", True), host("cp3"))
     assert summaries(both) == ["error : more than one host holds the virtual IP 10.0.0.100"]
     assert "cp1, cp2" in findings(both)[0].detail
+
+
+def test_nothing_is_concluded_from_a_host_whose_vip_status_is_unknown() -> None:
+    slow = host("cp1")
+    assert slow.status is not None
+    slow = msgspec.structs.replace(slow, status=msgspec.structs.replace(slow.status, vip={}, vip_unknown=True))
+    seen = overview(slow, host("cp2"), host("cp3"))
+    assert [(each.reason, each.severity) for each in findings(seen)] == [("HealthUnknown", "warning")]
+    assert "holder unknown" in page(seen)
+    assert summaries(overview(slow, host("cp2", holder=True), host("cp3"))) == []
+
+
+def test_the_old_report_of_a_late_host_does_not_make_a_second_holder() -> None:
+    late = ClusterHealth((Problem("HealthCheckPending", "late", hosts=("cp1",), severity="warning"),))
+    seen = msgspec.structs.replace(overview(host("cp1", True), host("cp2", True), host("cp3")), health=late)
+    assert [each.reason for each in findings(seen)] == ["HealthCheckPending"]
 
 
 def test_no_holder_is_required_without_vip_or_during_operation() -> None:

@@ -1,0 +1,47 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from kubefort.model.health import BUSY_PATIENCE_S
+from kubefort.system import files
+from kubefort_agent.reconcile.patience import Patience
+
+BUSY = "9000.00 1.00 1.00 1/900 42"
+
+
+@pytest.mark.parametrize(
+    ("load", "unknown"), [(BUSY, True), ("0.50 0.50 0.50 9000/9900 42", True), ("0.50 9000.00 0.50 1/900 42", False)]
+)
+def test_only_a_current_overload_excuses_a_timeout(tmp_path: Path, load: str, unknown: bool) -> None:
+    files.write(tmp_path / "proc/loadavg", load)
+    assert Patience(tmp_path).is_unknown("etcd", ok=False, timed_out=True) is unknown
+
+
+def test_an_answer_renews_the_patience_and_a_fault_ends_it(tmp_path: Path) -> None:
+    files.write(tmp_path / "proc/loadavg", BUSY)
+    now = 0.0
+    patience = Patience(tmp_path, lambda: now)
+    for seconds, result, unknown in (
+        (0, "timeout", True),
+        (BUSY_PATIENCE_S - 1, "timeout", True),
+        (0, "ok", False),
+        (2, "timeout", True),
+        (BUSY_PATIENCE_S, "timeout", False),
+        (0, "ok", False),
+        (0, "refused", False),
+        (0, "timeout", False),
+    ):
+        now += seconds
+        assert patience.is_unknown("etcd", ok=result == "ok", timed_out=result == "timeout") is unknown
+
+
+@pytest.mark.parametrize(("state", "unknown"), [("S", True), ("D", True), ("T", False)])
+def test_the_load_does_not_excuse_a_stopped_process(tmp_path: Path, state: str, unknown: bool) -> None:
+    files.write(tmp_path / "proc/loadavg", BUSY)
+    files.write(tmp_path / "proc/7/cmdline", "/usr/bin/dockerd\0")
+    files.write(tmp_path / "proc/7/stat", f"7 (dockerd) {state} 1")
+    for name in ("7", "self"):
+        (tmp_path / "proc" / name / "ns").mkdir(parents=True)
+        (tmp_path / "proc" / name / "ns/net").symlink_to("net:[1]")
+    assert Patience(tmp_path).is_unknown("docker", ok=False, timed_out=True) is unknown
