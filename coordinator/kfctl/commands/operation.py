@@ -91,7 +91,8 @@ def watch(context: click.Context, id: str | None, timeout: float, output: Output
 def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
     """Abort an operation at the next safe point.
 
-    Completed phases are not undone. To continue the operation later, run `kfctl operation resume`.
+    Completed phases are not undone. To continue the operation later, run `kfctl operation resume`. After you
+    abort an operation that has failed, `kfctl status` and `kfctl doctor` no longer report it.
 
     Operations that are queued after it stay queued. To cancel them, abort each one.
 

@@ -153,10 +153,11 @@ def _reboots(overview: Overview) -> Iterator[Finding]:
     """Report a stopped reboot, and the hosts that require a reboot which no schedule is going to give them."""
     scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
     again = "kfctl node reboot --all --if-required"
-    if (last := suspends_schedule(overview.operations)) and (scheduled or last.status == "paused"):
+    last = suspends_schedule(overview.operations)
+    if last and (scheduled or (last.status == "paused" and not last.superseded_by)):
         what = "the reboot schedule is suspended" if scheduled else "a rolling reboot is paused"
         why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
-        command = f"kfctl operation resume {last.id}\nor, to start again: {again}"
+        command = f"kfctl operation resume {last.id}\nor, to start again: {again}" if last.resumable else again
         yield Finding(what, why, command, severity="warning", reason="RebootStopped")
     names = next((each.hosts for each in groups(overview) if each.reason == "RebootRequired"), ())
     if names and not scheduled and not running(overview):
@@ -218,7 +219,10 @@ def _operations(overview: Overview) -> Iterator[Finding]:
         commands = [operation.hint] if operation.hint else []
         if operation.id not in operation.hint:
             commands.append(f"kfctl operation resume {operation.id}")
-        yield Finding(f"{operation.title} failed", why, "\n".join(commands))
+        if not operation.resumable:
+            commands = ["re-run the command that started it; this operation can no longer be resumed"]
+        commands.append(f"or, to leave things as they are: kfctl operation abort {operation.id}")
+        yield Finding(f"{operation.title} failed", why, "\n".join(commands), reason="OperationFailed")
 
 
 def _blocked(overview: Overview) -> Iterator[Finding]:
@@ -226,10 +230,11 @@ def _blocked(overview: Overview) -> Iterator[Finding]:
     stopped = {each.id: each for each in overview.operations if each.status in ("failed", "paused", "aborted")}
     for operation in overview.operations:
         if operation.status == "queued" and (before := stopped.get(operation.after)):
+            resume = f"kfctl operation resume {before.id}\nor, " if before.resumable else ""
             yield Finding(
                 f"{operation.title} ({operation.id}) is queued and cannot start",
                 f"it waits for {before.id}, whose status is {before.status}",
-                f"kfctl operation resume {before.id}\nor, to cancel it: kfctl operation abort {operation.id}",
+                f"{resume}to cancel it: kfctl operation abort {operation.id}",
                 severity="warning",
                 reason="OperationBlocked",
             )

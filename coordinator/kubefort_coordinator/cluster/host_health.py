@@ -123,14 +123,19 @@ async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
 
 
 async def etcd(coordinator: Coordinator, host: str) -> str:
-    """Check that all etcd members are healthy, and that the host's member has caught up with the leader."""
+    """Check that all etcd members are healthy, and that the host's member has caught up with the leader.
+
+    Raises Unavailable if only other members are unhealthy, because that is no fault of this host.
+    """
     record = coordinator.records.require_host(host)
     async with coordinator.etcd() as client:
         members = await client.members()
-        unhealthy = [view.name for view in await member_health(client, members) if not view.healthy or view.learner]
-        if unhealthy:
-            return f"etcd on {', '.join(unhealthy)} to be healthy"
         own = member_of(members, record)
+        if unhealthy := [view for view in await member_health(client, members) if not view.healthy or view.learner]:
+            wait = f"etcd on {', '.join(view.name for view in unhealthy)} to be healthy"
+            if own is None or all(view.id != own.id for view in unhealthy):
+                raise Unavailable(wait)
+            return wait
         if own is None:
             external = coordinator.records.require_cluster().cluster.external_etcd
             return "" if external else f"{host} to appear in the etcd member list"
@@ -177,10 +182,11 @@ def pod_ready(pod: Object) -> bool:
 
 
 async def stable(coordinator: Coordinator, name: str, version: str) -> str:
-    """Check that the host runs `version` and has been healthy for SETTLED_S."""
+    """Check that the host runs `version` and has been healthy for SETTLED_S. Raises Unavailable."""
     try:
         wait = await node(coordinator, name, version)
-    except Unavailable as error:
-        wait = error.message
+    except Unavailable:
+        coordinator.timers.reset("healthy", name)
+        raise
     lasted = coordinator.timers.elapsed("healthy", name, active=not wait)
     return wait or (f"{name} to stay healthy" if lasted < SETTLED_S else "")

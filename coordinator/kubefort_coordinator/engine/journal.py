@@ -18,6 +18,15 @@ ENDED_KEPT = 100
 LARGE, LARGE_KEPT = 1000, 2
 """Of the ended operations with more than LARGE hosts and phases, only the newest LARGE_KEPT of each kind are kept."""
 
+OVERRIDES = {
+    "cordon": ("uncordon",),
+    "drain": ("cordon", "uncordon"),
+    "uncordon": ("cordon", "drain"),
+    "addons": ("repair-addons",),
+    "etcd-restore": ("defragment-etcd", "rebuild-etcd"),
+}
+"""Kind → the other kinds whose work on the same host it undoes or makes needless. A reset does so for every kind."""
+
 
 def new_id(records: Records, kind: str) -> str:
     """Return the ID for the next operation, such as "upgrade-7". All kinds share one sequence of numbers."""
@@ -52,17 +61,28 @@ def outdated(records: Records, record: OperationRecord) -> str:
 
 
 def superseded_by(record: OperationRecord, operations: Iterable[OperationRecord]) -> str:
-    """Return the ID of a later operation of the same kind that replaced `record`, or ""."""
-    same_kind = (each for each in operations if each.state.kind == record.state.kind)
-    return next((each.state.id for each in same_kind if _supersedes(each, record)), "")
+    """Return the ID of the later operation that made a stopped one history, or "".
+
+    Resetting some of its hosts does not: its work on the others is still unfinished.
+    """
+    left = {*record.hosts}
+    for later in operations:
+        if _supersedes(later, record):
+            left -= {*later.hosts} if later.state.kind == "reset" else {*left}
+            if not left:
+                return later.state.id
+    return ""
 
 
 def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
     if later.deferred or _number(later) <= _number(record):  # by number, because a clock may be set back
         return False
     same_kind = later.state.kind == record.state.kind
+    overrides = record.state.kind in OVERRIDES.get(later.state.kind, ())
     common = later.hosts == record.hosts or bool({*later.hosts} & {*record.hosts})
-    return (same_kind and record.deferred) or (common and (same_kind or later.state.kind == "reset"))
+    if (same_kind and record.deferred) or (overrides and not record.hosts):
+        return True
+    return common and (same_kind or overrides or later.state.kind == "reset")
 
 
 def prune(records: Records) -> None:

@@ -157,8 +157,8 @@ class Runner:
             self._end(record, status="aborted", hint=journal.resume_hint(id))
             if id in self._tasks:
                 self._tasks[id].cancel()
-        elif record.state.status == "paused" or (record.state.status, record.state.kind) == ("failed", "join"):
-            # A host can resume its failed join, but not an aborted one.
+        elif record.state.status in ("paused", "failed"):
+            # The failure is no longer reported. A host can resume its failed join, but not an aborted one.
             journal.update(self._records, record, status="aborted", hint=journal.resume_hint(id))
         return self.state(id)
 
@@ -183,11 +183,15 @@ class Runner:
         return self._with_waiting(self._records.require_operation(id).state)
 
     def states(self) -> list[OperationState]:
-        """Return the states of all operations, including which later one superseded each that failed."""
+        """Return the states of all operations, including what has become of those that stopped."""
         records = self._records.operations()
         return [
-            msgspec.structs.replace(record.state, superseded_by=journal.superseded_by(record, records))
-            if record.state.status == "failed"
+            msgspec.structs.replace(
+                record.state,
+                superseded_by=journal.superseded_by(record, records),
+                resumable=not journal.outdated(self._records, record),
+            )
+            if record.state.status in _RESUMABLE
             else self._with_waiting(record.state)
             for record in records
         ]

@@ -374,8 +374,8 @@ class OperationState(Document, frozen=True):
     `after` and `next` are the IDs of the operations before and after this one in its queue, or "". A queued operation
     starts when `after` has succeeded, and has no phases until then.
 
-    `superseded_by` is the ID of a later operation of the same kind that replaced this failed one, or "". Only the
-    overview sets it.
+    `superseded_by` is the ID of a later operation that made this stopped one history, or "". `resumable` is false if
+    this one has stopped and can no longer be resumed. Only the overview sets these two.
 
     `earlier_phases` and `later_phases` count the phases that a summary leaves out before and after `phases`. The
     earlier ones are done. See kubefort.model.phases.
@@ -397,6 +397,7 @@ class OperationState(Document, frozen=True):
     superseded_by: str = ""
     earlier_phases: int = 0
     later_phases: int = 0
+    resumable: bool = True
 
 
 class Plan(Document, frozen=True):

@@ -47,7 +47,7 @@ APPLIED = _add(
     "Resources that agents applied: ChangeApplied, DriftRepaired or RestoredAtStart.",
 )
 OPERATIONS = _add("operations", "kind status", "Operations in the journal.")
-OPERATION_FAILED = _add("operation_failed", "kind", "1 if an operation failed and no later one replaced it.")
+OPERATION_FAILED = _add("operation_failed", "kind", "1 if an operation failed, and was not aborted or replaced.")
 PHASES = _add("operation_phases", "kind status", "Phases of the running operations.")
 PROGRESS = _add(
     "operation_progress_timestamp_seconds", "kind", "When the slowest running operation last started or ended a phase."

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.spec import Artifact
+from kubefort.system.process import CommandFailed
 from kubefort_agent.host import Host
 from kubefort_agent.host.containerd import full_reference
 from kubefort_agent.resources import Binary, File, Image, Unit
@@ -296,3 +297,14 @@ async def test_only_tools_of_the_right_size_skip_hashing_during_boot(
     place("/proc/1/stat", "1 (systemd)" + " 0" * 20)
     place("/proc/uptime", f"{uptime} 0")
     assert bool(await binary.diff(host)) == found
+
+
+async def test_an_image_is_not_claimed_if_listing_the_images_timed_out(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slow() -> None:
+        raise CommandFailed(("ctr",), None, "", "")
+
+    monkeypatch.setattr(host.containerd, "images", slow)
+    with pytest.raises(CommandFailed):
+        await Image(supply(host, "image", "pause", b"", "registry.k8s.io/pause:3.10")).undo(host)

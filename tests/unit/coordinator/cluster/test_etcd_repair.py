@@ -9,14 +9,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.errors import Refused
+from kubefort.errors import Refused, Unavailable
 from kubefort.model.etcd_operation import RebuildEtcdArguments
 from kubefort.model.operation import VipMoveArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
-from kubefort_coordinator.cluster import etcd_repair
+from kubefort_coordinator.cluster import etcd_repair, host_health
 from kubefort_coordinator.engine.phase import Wait
+from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcdMember
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages
 
 from tests.support.coordinator.fakes import FakeKubernetes
@@ -31,6 +32,7 @@ class Cluster(Fleet):
     def __init__(self, directory: Path) -> None:
         self.ended: dict[str, str] = {}
         self.hanging: set[str] = set()
+        self.slow: set[str] = set()
         self.warnings: tuple[Check, ...] = ()
         super().__init__(directory)
         for name in HOSTS:
@@ -42,7 +44,7 @@ class Cluster(Fleet):
         status = self.coordinator.sessions.session(name).status
         assert status is not None
         log = (self.ended[name],) if name in self.ended else ()
-        etcd = Condition("etcd", not log and name not in self.hanging, log=log)
+        etcd = Condition("etcd", not log and name not in self.hanging | self.slow, log=log, unknown=name in self.slow)
         conditions = (etcd,) if self.coordinator.publisher.spec(name).etcd is not None else ()
         self.coordinator.sessions.status(
             name, msgspec.structs.replace(status, conditions=conditions, warnings=self.warnings)
@@ -243,3 +245,22 @@ async def test_self_upgrade_waits_if_etcd_cannot_tolerate_stopping_the_member(cl
     outcome = await InstallPackages("cp1", ("cp1",), "2.0", 60).run(cluster.coordinator)
     assert isinstance(outcome, Wait)
     assert outcome.what.startswith("etcd to ")
+
+
+async def test_member_that_only_misses_the_coordinators_request_is_not_retired(cluster: Cluster) -> None:
+    coordinator = cluster.coordinator
+    coordinator.etcd = lambda *_: MutableEtcd()  # type: ignore[method-assign,assignment]
+    cluster.slow.add("cp2")
+    cluster.report("cp2")
+    with pytest.raises(Refused):
+        cluster.runner.begin("rebuild-etcd", RebuildEtcdArguments("cp2"))
+    assert isinstance(await RetireEtcdMember("cp2").run(coordinator), Wait)
+    assert coordinator.records.require_host("cp2").etcd is not None
+
+
+async def test_a_host_is_not_blamed_for_the_member_of_another(cluster: Cluster) -> None:
+    """An automatic revert does not count the time in which the health check raises Unavailable."""
+    cluster.coordinator.etcd = lambda *_: MutableEtcd()  # type: ignore[method-assign,assignment]
+    assert await host_health.etcd(cluster.coordinator, "cp2")
+    with pytest.raises(Unavailable):
+        await host_health.etcd(cluster.coordinator, "cp1")

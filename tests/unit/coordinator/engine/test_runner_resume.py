@@ -6,8 +6,10 @@ import dataclasses
 
 import msgspec
 import pytest
+from kfctl.output.diagnosis import findings
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.cluster import Cluster
+from kubefort.model.overview import Overview
 from kubefort.model.status import Facts
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Wait
@@ -200,3 +202,41 @@ async def test_bootstrap_can_be_resumed_while_joins_wait_for_it(bench: Bench) ->
     bench.runner.resume(failed)
     assert (await bench.end(failed)).status == "succeeded"
     assert bench.runner.state(join).status == "running"
+
+
+@pytest.mark.parametrize(
+    ("kind", "hosts", "then", "suggested"),
+    [
+        ("drain", "a", [], {"resume", "abort"}),
+        ("drain", "a", [("abort", "")], set()),
+        ("drain", "a", [("uncordon", "a")], set()),
+        ("drain", "a", [("reset", "a")], set()),
+        ("drain", "a", [("uncordon", "b"), ("reset", "b"), ("cordon", "a"), ("label", "a")], {"resume", "abort"}),
+        ("cordon", "a", [("drain", "a")], set()),
+        ("uncordon", "a", [("cordon", "a")], set()),
+        ("join", "a", [("reset", "a")], set()),
+        ("reset", "a", [("reset", "a")], set()),
+        ("rebuild-etcd", "a", [("etcd-restore", "ab")], set()),
+        ("upgrade", "ab", [("reset", "a")], {"abort"}),
+        ("upgrade", "ab", [("reset", "a"), ("reset", "b")], set()),
+    ],
+)
+async def test_doctor_reports_a_failure_only_while_it_matters_and_suggests_only_what_works(
+    bench: Bench, kind: str, hosts: str, then: list[tuple[str, str]], suggested: set[str]
+) -> None:
+    def fail() -> Outcome:
+        raise KubefortError("no")
+
+    bench.steps["a"] = fail
+    id = bench.runner.begin(kind, Arguments((*hosts,))).id
+    await bench.end(id)
+    bench.steps.clear()
+    for later, names in then:
+        state = bench.runner.abort(id) if later == "abort" else bench.runner.begin(later, Arguments((*names,)))
+        await bench.end(state.id)
+    found = findings(Overview("1", 0.0, Cluster("v1.36.2"), operations=(*bench.runner.states(),)))
+    commands = "\n".join(each.command for each in found)
+    assert len(found) == bool(suggested)
+    assert {verb for verb in ("resume", "abort") if f"kfctl operation {verb} {id}" in commands} == suggested
+    if "resume" in suggested:
+        assert (await bench.end(bench.runner.resume(id).id)).status == "succeeded"
