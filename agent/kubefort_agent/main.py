@@ -135,13 +135,13 @@ async def _health(root: Path) -> int:
 
     from kubefort_agent import desired
     from kubefort_agent.host import Host
+    from kubefort_agent.reconcile.grace import GracePeriods
     from kubefort_agent.reconcile.healthcheck import check_components
-    from kubefort_agent.reconcile.patience import Patience
     from kubefort_agent.reconcile.state import SpecFile
     from kubefort_agent.reconcile.termination_log import TerminationLogs
 
     spec = SpecFile(Host(root).path(paths.SPEC)).spec
-    conditions = await check_components(spec, desired.probes(spec), root, Patience(root)) if spec else ()
+    conditions = await check_components(spec, desired.probes(spec), root, GracePeriods(root)) if spec else ()
     if spec is not None:
         conditions = await TerminationLogs(root, first=0.0).add(spec, conditions)
     sys.stdout.write(f"{encode(conditions).decode()}\n")

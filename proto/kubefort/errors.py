@@ -62,5 +62,5 @@ def describe(error: BaseException) -> str:
 
 
 def describe_bug(error: BaseException) -> str:
-    """Return an exception that no code expected as text. Its type helps whoever reads the bug report."""
+    """Return an exception that no code expected as text. Its type is useful in a bug report."""
     return f"internal error ({type(error).__name__}): {describe(error)}"

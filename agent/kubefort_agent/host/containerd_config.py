@@ -229,7 +229,7 @@ async def installed_version(binary: str) -> str:
 
 async def _ask_version(binary: str) -> str:
     try:
-        output = await run(binary, "--version", timeout=10)
+        output = await run(binary, "--version", timeout=60)
     except CommandFailed as error:
         if error.code == 127:
             return ""

@@ -31,7 +31,7 @@ from kubefort_agent.components.probes import Probe
 from kubefort_agent.host.containerd_config import SOCKET, locations
 from kubefort_agent.reconcile import probes as http
 from kubefort_agent.reconcile.containerdcheck import check_containerd
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 from kubefort_agent.reconcile.servicecheck import check_services
 from kubefort_agent.reconcile.vipwatch import read_status
 
@@ -44,17 +44,17 @@ RUNTIMES = {
 
 
 async def check_host(
-    spec: NodeSpec, probes: Sequence[Probe], reported: Sequence[Condition], root: Path, patience: Patience
+    spec: NodeSpec, probes: Sequence[Probe], reported: Sequence[Condition], root: Path, grace: GracePeriods
 ) -> HostHealth:
     """Run all checks concurrently; this takes about 6 s at most.
 
     `reported` are the conditions of the last periodic check. They tell since when a component is unhealthy, and why.
     """
     conditions, vip_status, services, proxy, runtime = await asyncio.gather(
-        check_components(spec, probes, root, patience),
-        _vip_status(spec, patience),
-        _services(spec, root, patience),
-        _proxy_pod(spec, root, patience),
+        check_components(spec, probes, root, grace),
+        _vip_status(spec, grace),
+        _services(spec, root, grace),
+        _proxy_pod(spec, root, grace),
         check_containerd(spec, root),
     )
     known = {each.name: each for each in reported if not each.ok}
@@ -65,48 +65,48 @@ async def check_host(
         for each in conditions
     )
     checks = (*runtime, *proxy, *services)
-    return HostHealth(conditions, vip_status or {}, checks, vip_unknown=vip_status is None, busy=patience.is_busy())
+    return HostHealth(conditions, vip_status or {}, checks, vip_unknown=vip_status is None, busy=grace.is_busy())
 
 
 async def check_cheaply(
-    spec: NodeSpec, probes: Sequence[Probe], before: Sequence[Check] | None, root: Path, patience: Patience
+    spec: NodeSpec, probes: Sequence[Probe], before: Sequence[Check] | None, root: Path, grace: GracePeriods
 ) -> tuple[Sequence[Condition], tuple[Check, ...]]:
     """Check the container runtimes, DNS, Services and kube-proxy. The components have periodic probes of their own.
 
     containerd's configuration takes subprocesses to check, so that is repeated only if it failed `before`.
     """
     runtimes, proxy, services = await asyncio.gather(
-        _runtimes(spec, probes, root, patience), _proxy_pod(spec, root, patience), _services(spec, root, patience)
+        _runtimes(spec, probes, root, grace), _proxy_pod(spec, root, grace), _services(spec, root, grace)
     )
     again = any(each.name in (CONTAINERD_CONFIG, CONTAINERD_DROP_IN, CONTAINERD_NOT_CHECKED) for each in before or ())
     return runtimes, (*(await check_containerd(spec, root) if again else ()), *proxy, *services)
 
 
 async def check_components(
-    spec: NodeSpec, probes: Sequence[Probe], root: Path, patience: Patience
+    spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods
 ) -> tuple[Condition, ...]:
     """Return the current conditions of the components and of the container runtimes that they need."""
-    components, runtimes = await asyncio.gather(_probe(probes, root, patience), _runtimes(spec, probes, root, patience))
+    components, runtimes = await asyncio.gather(_probe(probes, root, grace), _runtimes(spec, probes, root, grace))
     return (*components, *runtimes)
 
 
-async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, patience: Patience) -> Sequence[Condition]:
+async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods) -> Sequence[Condition]:
     names = ["containerd"] if any(probe.component == "kubelet" for probe in probes) else []
     modes = run_modes(spec)
     names += ["docker"] if any(modes.get(probe.component) == "docker" for probe in probes) else []
 
     async def check(name: str) -> Condition:
         found = await _runtime(name, root)
-        if found.unknown and not patience.has_failed(name):
+        if found.unknown and not grace.has_failed(name):
             found = await _runtime(name, root)
-        return http.weighed(found, patience)
+        return http.weighed(found, grace)
 
     return await asyncio.gather(*map(check, names))
 
 
-async def _probe(probes: Sequence[Probe], root: Path, patience: Patience) -> tuple[Condition, ...]:
+async def _probe(probes: Sequence[Probe], root: Path, grace: GracePeriods) -> tuple[Condition, ...]:
     """Uses its own prober, because the threads of the periodic one may all be waiting for a frozen component."""
-    prober = http.Prober(root, threads=max(1, len(probes)), patience=patience)
+    prober = http.Prober(root, threads=max(1, len(probes)), grace=grace)
     try:
         return await prober.check(probes)
     finally:
@@ -135,16 +135,16 @@ async def _runtime(name: str, root: Path) -> Condition:
     return Condition(name, bool(answered), "" if answered else f"{path} closed the connection without a response")
 
 
-async def _vip_status(spec: NodeSpec, patience: Patience) -> dict[str, object] | None:
-    return await read_status(patience) if spec.reaches("node") and spec.is_control_plane and spec.cluster.vip else {}
+async def _vip_status(spec: NodeSpec, grace: GracePeriods) -> dict[str, object] | None:
+    return await read_status(grace) if spec.reaches("node") and spec.is_control_plane and spec.cluster.vip else {}
 
 
-async def _services(spec: NodeSpec, root: Path, patience: Patience) -> tuple[Check, ...]:
+async def _services(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:
     ca_file = root / PKI.relative_to("/") / "ca.crt"
-    return await check_services(spec.cluster, ca_file, patience) if spec.reaches("node") else ()
+    return await check_services(spec.cluster, ca_file, grace) if spec.reaches("node") else ()
 
 
-async def _proxy_pod(spec: NodeSpec, root: Path, patience: Patience) -> tuple[Check, ...]:
+async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:
     """Probe the DaemonSet's kube-proxy, which has no probes of its own and stays Ready when it hangs.
 
     A closed port is not a failure: the cluster may run without kube-proxy, and the coordinator checks the pods.
@@ -159,7 +159,7 @@ async def _proxy_pod(spec: NodeSpec, root: Path, patience: Patience) -> tuple[Ch
         return ()
     except OSError:
         pass  # the probe finds out more
-    (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, patience)
+    (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
     if found.unknown:
         return (Check(UNKNOWN, "warning", f"{PROXY}: {found.message}"),)
     return () if found.ok else (Check(PROXY_UNHEALTHY, "error", found.message),)

@@ -40,8 +40,8 @@ class HealthWatch:
         spec, began = self._spec(), time.monotonic()
         if spec is None:
             return HostHealth()
-        reported, patience = self._report.status().conditions, self._report.patience
-        found = await healthcheck.check_host(spec, self._probes(spec), reported, self._root, patience)
+        reported, grace = self._report.status().conditions, self._report.grace
+        found = await healthcheck.check_host(spec, self._probes(spec), reported, self._root, grace)
         self._record(spec, began, found.conditions, found.checks)
         return found
 
@@ -55,7 +55,7 @@ class HealthWatch:
                 continue
             try:
                 runtimes, checks = await healthcheck.check_cheaply(
-                    spec, self._probes(spec), before, self._root, self._report.patience
+                    spec, self._probes(spec), before, self._root, self._report.grace
                 )
             except (KubefortError, OSError) as error:  # the agent must keep managing the host
                 runtimes, checks = (), (Check(CHECK_FAILED, "warning", describe(error)),)

@@ -78,7 +78,7 @@ class Reconciler:
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy, self._routes_due = True, False
-        self.health = Health(report, Prober(host.root, patience=report.patience), TerminationLogs(host.root))
+        self.health = Health(report, Prober(host.root, grace=report.grace), TerminationLogs(host.root))
         self.certificates = CertificateWatch(host, report, lambda: specs.spec)
         self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
 

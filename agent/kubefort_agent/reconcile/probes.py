@@ -19,7 +19,7 @@ from kubefort.system import tls
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.components.probes import Probe
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 
 TIMEOUT = 3.0
 """Seconds for one attempt. One that times out is repeated, unless the component has failed before."""
@@ -31,15 +31,15 @@ MIN_FREE_BYTES = 64 * 2**20
 class Prober:
     """Runs probes in a thread pool and returns one condition per component."""
 
-    def __init__(self, root: Path = Path("/"), threads: int = 4, patience: Patience | None = None) -> None:
-        self._root, self._patience = root, patience or Patience(root)
+    def __init__(self, root: Path = Path("/"), threads: int = 4, grace: GracePeriods | None = None) -> None:
+        self._root, self._grace = root, grace or GracePeriods(root)
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="probe")
 
     async def check(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()
         work = [loop.run_in_executor(self._threads, self._probe, probe) for probe in probes]
-        return tuple(weighed(each, self._patience) for each in await asyncio.gather(*work))
+        return tuple(weighed(each, self._grace) for each in await asyncio.gather(*work))
 
     def _probe(self, probe: Probe) -> Condition:
         """Run one probe. If it fails and the component's disk is full, report the full disk as the cause."""
@@ -60,7 +60,7 @@ class Prober:
         reused = probe.url in self._connections
         found = self._attempt(probe)
         if isinstance(found, Exception) and (
-            not self._patience.has_failed(probe.component) if isinstance(found, TimeoutError) else reused
+            not self._grace.has_failed(probe.component) if isinstance(found, TimeoutError) else reused
         ):
             found = self._attempt(probe)
         if isinstance(found, Condition):
@@ -115,9 +115,9 @@ class Prober:
                 connection.close()
 
 
-def weighed(found: Condition, patience: Patience) -> Condition:
+def weighed(found: Condition, grace: GracePeriods) -> Condition:
     """Take a condition that is `unknown` if its probe timed out, and return it as failed if nothing excuses that."""
-    unknown = patience.is_unknown(found.name, ok=found.ok, timed_out=found.unknown)
+    unknown = grace.is_unknown(found.name, ok=found.ok, timed_out=found.unknown)
     return msgspec.structs.replace(found, unknown=unknown)
 
 

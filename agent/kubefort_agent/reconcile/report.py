@@ -31,7 +31,7 @@ from kubefort.system import log
 
 from kubefort_agent.host import boot, facts
 from kubefort_agent.reconcile.converge import Outcome
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 
 MAX_EVENTS = 500
 SLOW_S = 60.0
@@ -54,7 +54,7 @@ class Report:
         self.changed = asyncio.Event()
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self.reboot = boot.RebootCheck(root, platform.release())
-        self.patience = Patience(root)
+        self.grace = GracePeriods(root)
         self._boot_id = boot.boot_id(root)
         self._root = root
         self._spec: NodeSpec | None = None

@@ -20,14 +20,14 @@ from kubefort.system import tls
 from kubefort.system.retry import within
 
 from kubefort_agent.host import dns
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 
 HTTPS_PORT = 443
 TIMEOUT_S = 4.0
 ATTEMPTS, ATTEMPT_INTERVAL_S = 4, 0.4
 
 
-async def check_services(cluster: Cluster, ca_file: Path, patience: Patience) -> tuple[Check, ...]:
+async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -> tuple[Check, ...]:
     """Return the failed and unknown checks within TIMEOUT_S seconds. `ca_file` verifies the API server."""
     (server, local), api = dns_servers(cluster), service_address(cluster, 1)
     try:
@@ -36,10 +36,10 @@ async def check_services(cluster: Cluster, ca_file: Path, patience: Patience) ->
         # Pods do not need this route: their packets are translated before they are routed.
         return (Check(health.NO_SERVICE_ROUTE, "warning", f"{server}: {_describe(error)}"),)
     if cluster.dns == "none":
-        return tuple(filter(None, [await _check_api(api, ca_file, patience)]))
+        return tuple(filter(None, [await _check_api(api, ca_file, grace)]))
     api_check, dns_check, *local_checks = await asyncio.gather(
-        _check_api(api, ca_file, patience),
-        *(_check_dns(each, cluster.domain, api, patience) for each in (server, local) if each),
+        _check_api(api, ca_file, grace),
+        *(_check_dns(each, cluster.domain, api, grace) for each in (server, local) if each),
     )
     if not local:
         found = [dns_check, api_check]
@@ -53,7 +53,7 @@ async def check_services(cluster: Cluster, ca_file: Path, patience: Patience) ->
     return tuple(check for check in found if check is not None)
 
 
-async def _check_dns(server: str, domain: str, expected: str, patience: Patience) -> Check | None:
+async def _check_dns(server: str, domain: str, expected: str, grace: GracePeriods) -> Check | None:
     name = f"kubernetes.default.svc.{domain}"
 
     async def attempt() -> None:
@@ -63,10 +63,10 @@ async def _check_dns(server: str, domain: str, expected: str, patience: Patience
 
     error = await _failure(attempt)
     reason = health.DNS_TIMEOUT if isinstance(error, TimeoutError) else health.DNS_FAILED
-    return _result(reason, f"query for {name} to {host_port(server, dns.PORT)}", error, patience)
+    return _result(reason, f"query for {name} to {host_port(server, dns.PORT)}", error, grace)
 
 
-async def _check_api(address: str, ca_file: Path, patience: Patience) -> Check | None:
+async def _check_api(address: str, ca_file: Path, grace: GracePeriods) -> Check | None:
     """A TLS handshake, because the kernel also accepts TCP connections for a process that is frozen."""
 
     async def attempt() -> None:
@@ -75,11 +75,11 @@ async def _check_api(address: str, ca_file: Path, patience: Patience) -> Check |
         writer.transport.abort()
 
     error = await _failure(attempt)
-    return _result(health.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, patience)
+    return _result(health.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
 
 
-def _result(reason: str, subject: str, error: Exception | None, patience: Patience) -> Check | None:
-    unknown = patience.is_unknown(subject, ok=error is None, timed_out=isinstance(error, TimeoutError))
+def _result(reason: str, subject: str, error: Exception | None, grace: GracePeriods) -> Check | None:
+    unknown = grace.is_unknown(subject, ok=error is None, timed_out=isinstance(error, TimeoutError))
     if error is None:
         return None
     message = f"{subject}: {_describe(error)}"

@@ -101,7 +101,7 @@ class ServiceWatch:
                 status = await read_status(spec, self._root)
             except TimeoutError:
                 timed_out = True
-            if self._report.patience.is_unknown(NOT_RESPONDING, ok=status is not None, timed_out=timed_out):
+            if self._report.grace.is_unknown(NOT_RESPONDING, ok=status is not None, timed_out=timed_out):
                 return  # the last report stays
             found = problems(status)
         self._bad_polls = self._bad_polls + 1 if found else 0

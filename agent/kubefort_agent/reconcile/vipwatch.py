@@ -12,7 +12,7 @@ from kubefort.kubeadm.run_modes import VIP
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import VipEvent
 
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.vip import client
 
@@ -37,13 +37,13 @@ _SIGNIFICANT = (
 )
 
 
-async def read_status(patience: Patience) -> dict[str, object] | None:
+async def read_status(grace: GracePeriods) -> dict[str, object] | None:
     """Return the status of kubefort-vip: {} if it has failed, and None if it may only be slow."""
     try:
         status, timed_out = await client.status(), False
     except TimeoutError:
         status, timed_out = {}, True
-    return None if patience.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
+    return None if grace.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
 
 
 class VipWatch:
@@ -66,7 +66,7 @@ class VipWatch:
             self._report.vip({})
             self._reported, self._events = (), None
             return
-        status = await read_status(self._report.patience)
+        status = await read_status(self._report.grace)
         self._report.vip(status)
         if status is None:
             self._reported = ()

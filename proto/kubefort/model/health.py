@@ -18,7 +18,7 @@ COMPLETE_PHASE = "complete-bootstrap"
 CHECK_INTERVAL_S = 60.0
 """Each agent checks its host at least this often."""
 MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
-BUSY_PATIENCE_S = 60.0
+BUSY_GRACE_S = 60.0
 """On a busy host, timeouts are an error only after they have lasted this long without a single answer."""
 
 # Reasons that agents report. docs/concepts/health.md describes every reason.

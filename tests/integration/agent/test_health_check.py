@@ -16,7 +16,7 @@ import grpc.aio
 import msgspec
 import pytest
 from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.health import BUSY_PATIENCE_S
+from kubefort.model.health import BUSY_GRACE_S
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
 from kubefort.system import files
@@ -24,7 +24,7 @@ from kubefort.system.process import run
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import dns
 from kubefort_agent.reconcile import healthcheck, probes, servicecheck
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 
 API, DNS = "127.77.0.1", "127.77.0.10"
 CLUSTER = Cluster("v1.34.3", service_subnets=("127.77.0.0/24",), components={"etcd": ComponentSettings("docker")})
@@ -56,7 +56,7 @@ class Network(asyncio.DatagramProtocol):
     async def reasons(self, cluster: Cluster = CLUSTER) -> list[str]:
         return [
             check.name
-            for check in await servicecheck.check_services(cluster, self.ca_file, Patience(self.ca_file.parent))
+            for check in await servicecheck.check_services(cluster, self.ca_file, GracePeriods(self.ca_file.parent))
         ]
 
 
@@ -148,8 +148,8 @@ async def test_frozen_servers_fail_both_checks(network: Network, monkeypatch: py
 async def test_a_host_without_a_route_to_services_reports_a_warning() -> None:
     code = (
         "import asyncio, pathlib; from kubefort.model.cluster import Cluster;"
-        "from kubefort_agent.reconcile.servicecheck import Patience, check_services;"
-        "found = asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path(), Patience()));"
+        "from kubefort_agent.reconcile.servicecheck import GracePeriods, check_services;"
+        "found = asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path(), GracePeriods()));"
         "print(*[(c.name, c.severity) for c in found])"
     )
     assert (await run("unshare", "--net", sys.executable, "-c", code)).stdout == "('NoRouteToServices', 'warning')\n"
@@ -162,7 +162,7 @@ async def test_a_running_grpc_server_passes_as_containerd(tmp_path: Path) -> Non
     await server.start()
     try:
         found = await healthcheck.check_components(
-            SPEC, [Probe("kubelet", "http://127.0.0.1:1/")], tmp_path, Patience(tmp_path)
+            SPEC, [Probe("kubelet", "http://127.0.0.1:1/")], tmp_path, GracePeriods(tmp_path)
         )
     finally:
         await server.stop(None)
@@ -185,7 +185,7 @@ async def test_frozen_processes_are_found_although_the_last_report_was_healthy(
         wanted = [Probe(name, f"http://127.0.0.1:{port}/") for name in ("kubelet", "etcd")]
         reported = (Condition("kubelet", False, since=5.0, log=("panic",)), Condition("etcd", True))
         found = await healthcheck.check_host(
-            msgspec.structs.replace(SPEC, cluster=cluster), wanted, reported, tmp_path, Patience(tmp_path)
+            msgspec.structs.replace(SPEC, cluster=cluster), wanted, reported, tmp_path, GracePeriods(tmp_path)
         )
     assert [(each.name, each.ok, each.since, each.log) for each in found.conditions] == [
         ("kubelet", False, 5.0, ("panic",)),
@@ -208,7 +208,7 @@ async def test_timeouts_on_a_busy_host_are_unknown_until_they_persist(
     (tmp_path / "run/containerd").mkdir(parents=True)
     overload(tmp_path)
     now, network.drop = [0.0], 100
-    patience = Patience(tmp_path, lambda: now[0])
+    grace = GracePeriods(tmp_path, lambda: now[0])
     with (
         socket.create_server(str(tmp_path / "run/containerd/containerd.sock"), family=socket.AF_UNIX),
         socket.create_server((API, 0)) as slow,
@@ -218,9 +218,9 @@ async def test_timeouts_on_a_busy_host_are_unknown_until_they_persist(
         cluster = msgspec.structs.replace(SPEC.cluster, kube_proxy={"healthzBindAddress": f"{API}:{port}"})
         spec = msgspec.structs.replace(SPEC, cluster=cluster)
         wanted = [Probe("kubelet", f"http://{API}:{port}/"), Probe("kube-scheduler", "http://127.0.0.1:1/")]
-        first = await healthcheck.check_host(spec, wanted, (), tmp_path, patience)
-        now[0] = BUSY_PATIENCE_S
-        later = await healthcheck.check_host(spec, wanted, (), tmp_path, patience)
+        first = await healthcheck.check_host(spec, wanted, (), tmp_path, grace)
+        now[0] = BUSY_GRACE_S
+        later = await healthcheck.check_host(spec, wanted, (), tmp_path, grace)
     assert first.busy
     assert [each.name for each in first.conditions if each.unknown] == ["kubelet", "containerd"]
     assert [each.name for each in first.conditions if each.failed] == ["kube-scheduler"]  # it refuses connections

@@ -95,12 +95,12 @@ class Checker:
             return False
         now = self._coordinator.monotonic()
         first, last = self._api_timeouts or (now, now)
-        first = first if now - last < health.BUSY_PATIENCE_S else now  # nobody looked in between
+        first = first if now - last < health.BUSY_GRACE_S else now  # no check ran in between
         self._api_timeouts = first, now
         planes = [row.name for row in rows if row.traits.role == CONTROL_PLANE and row.state in _FINE]
         found = [answers.answered.get(name) for name in planes]
         busy = any(each is None or (each.busy and not any(c.failed for c in each.conditions)) for each in found)
-        return busy and now - first < health.BUSY_PATIENCE_S
+        return busy and now - first < health.BUSY_GRACE_S
 
     async def _read_api(self) -> cluster.ApiResult:
         result = await cluster.check_api(self._coordinator)

@@ -135,7 +135,7 @@ def unchecked(coordinator: Coordinator, answers: Answers) -> list[Problem]:
         name
         for name in answers.timed_out
         if now - checks.silent.get(name, now) >= SILENT_ERROR_S
-        or now - checks.unanswered.get(name, now) >= health.BUSY_PATIENCE_S
+        or now - checks.unanswered.get(name, now) >= health.BUSY_GRACE_S
     }
     if hosts := tuple(sorted({*answers.timed_out} - stuck)):
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"

@@ -15,7 +15,7 @@ from kfctl.output import diagnosis
 from kfctl.output.status import hosts as hosts_table
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
-from kubefort.model.health import BUSY_PATIENCE_S, HostHealth
+from kubefort.model.health import BUSY_GRACE_S, HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
@@ -221,7 +221,7 @@ async def test_everything_that_could_not_be_checked_is_reported(
         ("APICheckFailed", "error", ""),
     ]
     assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["Unknown", "Ready"]
-    running.world.coordinator.health_checks.unanswered["cp-1"] -= BUSY_PATIENCE_S
+    running.world.coordinator.health_checks.unanswered["cp-1"] -= BUSY_GRACE_S
     assert ("AgentNotResponding", "error", "cp-1") in await reasons(running)
 
 
@@ -252,8 +252,8 @@ async def test_api_timeouts_are_an_error_unless_a_busy_host_explains_them(
         (0, True, 0, ""),
         (0, True, 2, "warning"),
         (3600, True, 2, "warning"),
-        (BUSY_PATIENCE_S / 2, True, 2, "warning"),
-        (BUSY_PATIENCE_S / 2, True, 2, "error"),
+        (BUSY_GRACE_S / 2, True, 2, "warning"),
+        (BUSY_GRACE_S / 2, True, 2, "error"),
     ):
         now, timeouts = now + seconds, count
         running.world.host_named("cp-1").health = HostHealth(busy=busy)

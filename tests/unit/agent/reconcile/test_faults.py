@@ -100,7 +100,7 @@ async def test_full_disk_is_reported_with_a_command(host: Host) -> None:
     assert "`df -h /var/lib/kubelet`" in life.report.status().pending[0].message
 
 
-async def test_error_without_a_message_is_reported_by_type(host: Host) -> None:
+async def test_error_without_a_message_is_put_into_words(host: Host) -> None:
     """The example is a bare TimeoutError, which is an OSError."""
     life = Life(host, Wanted(file("a")))
 
@@ -109,7 +109,7 @@ async def test_error_without_a_message_is_reported_by_type(host: Host) -> None:
 
     life.wanted.resources = late  # type: ignore[method-assign]
     assert not await life.cycle(SPEC)
-    assert [each.message for each in life.report.status().pending] == ["TimeoutError"]
+    assert [each.message for each in life.report.status().pending] == ["timed out"]
 
 
 async def test_nothing_is_applied_while_the_ledger_cannot_be_written(host: Host) -> None:

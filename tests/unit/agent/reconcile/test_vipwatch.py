@@ -124,7 +124,7 @@ async def test_a_timeout_on_a_busy_host_leaves_the_holder_unknown(
 
     await bench.poll(state="active", holder=True)
     monkeypatch.setattr(client, "status", slow)
-    monkeypatch.setattr(bench.report.patience, "is_busy", lambda: busy)
+    monkeypatch.setattr(bench.report.grace, "is_busy", lambda: busy)
     await bench.poll()
     assert (bench.report.status().vip, bench.report.status().vip_unknown) == ({}, busy)
     assert bench.report.changed.is_set()

@@ -3,9 +3,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.model.health import BUSY_PATIENCE_S
+from kubefort.model.health import BUSY_GRACE_S
 from kubefort.system import files
-from kubefort_agent.reconcile.patience import Patience
+from kubefort_agent.reconcile.grace import GracePeriods
 
 BUSY = "9000.00 1.00 1.00 1/900 42"
 
@@ -15,25 +15,25 @@ BUSY = "9000.00 1.00 1.00 1/900 42"
 )
 def test_only_a_current_overload_excuses_a_timeout(tmp_path: Path, load: str, unknown: bool) -> None:
     files.write(tmp_path / "proc/loadavg", load)
-    assert Patience(tmp_path).is_unknown("etcd", ok=False, timed_out=True) is unknown
+    assert GracePeriods(tmp_path).is_unknown("etcd", ok=False, timed_out=True) is unknown
 
 
-def test_an_answer_renews_the_patience_and_a_fault_ends_it(tmp_path: Path) -> None:
+def test_an_answer_renews_the_grace_and_a_fault_ends_it(tmp_path: Path) -> None:
     files.write(tmp_path / "proc/loadavg", BUSY)
     now = 0.0
-    patience = Patience(tmp_path, lambda: now)
+    grace = GracePeriods(tmp_path, lambda: now)
     for seconds, result, unknown in (
         (0, "timeout", True),
-        (BUSY_PATIENCE_S - 1, "timeout", True),
+        (BUSY_GRACE_S - 1, "timeout", True),
         (0, "ok", False),
         (2, "timeout", True),
-        (BUSY_PATIENCE_S, "timeout", False),
+        (BUSY_GRACE_S, "timeout", False),
         (0, "ok", False),
         (0, "refused", False),
         (0, "timeout", False),
     ):
         now += seconds
-        assert patience.is_unknown("etcd", ok=result == "ok", timed_out=result == "timeout") is unknown
+        assert grace.is_unknown("etcd", ok=result == "ok", timed_out=result == "timeout") is unknown
 
 
 @pytest.mark.parametrize(("state", "unknown"), [("S", True), ("D", True), ("T", False)])
@@ -44,4 +44,4 @@ def test_the_load_does_not_excuse_a_stopped_process(tmp_path: Path, state: str, 
     for name in ("7", "self"):
         (tmp_path / "proc" / name / "ns").mkdir(parents=True)
         (tmp_path / "proc" / name / "ns/net").symlink_to("net:[1]")
-    assert Patience(tmp_path).is_unknown("docker", ok=False, timed_out=True) is unknown
+    assert GracePeriods(tmp_path).is_unknown("docker", ok=False, timed_out=True) is unknown

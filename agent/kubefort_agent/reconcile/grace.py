@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from kubefort.model.health import BUSY_PATIENCE_S
+from kubefort.model.health import BUSY_GRACE_S
 
 from kubefort_agent.host import processes
 
@@ -19,7 +19,7 @@ BUSY_LOAD = 2.0
 _PROCESSES = {"docker": "dockerd"}
 
 
-class Patience:
+class GracePeriods:
     """Remembers what has not answered since when. A subject is the name of a component or of a check."""
 
     def __init__(self, root: Path = Path("/"), clock: Callable[[], float] = time.monotonic) -> None:
@@ -41,13 +41,13 @@ class Patience:
     def is_unknown(self, subject: str, *, ok: bool, timed_out: bool) -> bool:
         """Record the result of a probe, and return whether it shows neither health nor a fault.
 
-        That is a timeout on a busy host, for at most BUSY_PATIENCE_S, unless the subject had failed before.
+        That is a timeout on a busy host, for at most BUSY_GRACE_S, unless the subject had failed before.
         """
         if ok:
             self._excused_until.pop(subject, None)
             return False
         now = self._clock()
-        until = self._excused_until.setdefault(subject, now + BUSY_PATIENCE_S)
+        until = self._excused_until.setdefault(subject, now + BUSY_GRACE_S)
         if timed_out and now < until and self.is_busy() and not self._is_stopped(subject):
             return True
         self._excused_until[subject] = -math.inf
