@@ -45,6 +45,7 @@ class CertificateWatch:
         self._host, self._report, self._spec = host, report, spec
         self._described: dict[bytes, tuple[str, str, float, float]] = {}
         self._states: tuple[CertificateState, ...] = ()
+        self._presented: dict[str, bytes] = {}
         self._wake = asyncio.Event()
 
     def check_soon(self) -> None:
@@ -71,8 +72,12 @@ class CertificateWatch:
         served = await asyncio.gather(
             *(asyncio.to_thread(self._served, spec.node.address, PORTS[name]) for name in PORTS if name in files)
         )
-        presented = dict(zip((name for name in PORTS if name in files), served, strict=True))
-        pems = {*files.values(), *filter(None, served)}
+        # A slow server may still serve the old certificate, and a rotation must keep waiting for it.
+        presented = self._presented = {
+            name: self._presented.get(name, b"") if pem is None else pem
+            for name, pem in zip((name for name in PORTS if name in files), served, strict=True)
+        }
+        pems = {*files.values(), *filter(None, presented.values())}
         new = [*(pems - self._described.keys())]
         known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
         self._described = {pem: known[pem] for pem in pems}
@@ -111,8 +116,8 @@ class CertificateWatch:
             return parsed(self._host.path(certificate.kubeconfig).read_bytes())[1]
         return self._host.resolve(certificate.path or Path()).read_bytes()
 
-    def _served(self, address: str, port: int) -> bytes:
-        """Return the certificate (PEM) served at the address, or b"" if the connection fails. This call blocks."""
+    def _served(self, address: str, port: int) -> bytes | None:
+        """Return the served certificate (PEM), b"" if the connection fails, or None on a timeout. This call blocks."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         client = self._host.path(CLIENT)
@@ -121,6 +126,8 @@ class CertificateWatch:
                 context.load_cert_chain(client, client.with_suffix(".key"))
             with socket.create_connection((address, port), TIMEOUT) as plain, context.wrap_socket(plain) as secure:
                 return ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True) or b"").encode()
+        except TimeoutError:
+            return None
         except OSError:
             return b""
 

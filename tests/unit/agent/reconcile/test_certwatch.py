@@ -121,3 +121,17 @@ async def test_corrupt_file_hides_no_other_and_a_reset_host_reports_none(host: H
     assert states(report)["apiserver"].not_after == 0.0
     await watch.check(None)
     assert states(report) == {}
+
+
+async def test_a_timeout_does_not_hide_that_the_old_certificate_is_served(
+    host: Host, report: Report, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    watch = CertificateWatch(host, report, lambda: SPEC)
+    server.show(leaf(OLD))
+    put(host, leaf(NEW))
+    await watch.check(SPEC)
+    with socket.create_server(("127.0.0.1", 0)) as slow:
+        monkeypatch.setattr(certwatch, "PORTS", {"apiserver": slow.getsockname()[1]})
+        monkeypatch.setattr(certwatch, "TIMEOUT", 0.05)
+        await watch.check(SPEC)
+    assert states(report)["apiserver"].served == "another"
