@@ -52,7 +52,7 @@ class DockerImage(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         try:
             present = await docker.has_image(self.artifact.ref)
-        except TimedOut:  # the image may well be somebody else's
+        except TimedOut:  # the image may well have been here before
             raise
         except KubefortError:  # Docker is not running yet
             present = False

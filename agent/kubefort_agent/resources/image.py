@@ -80,7 +80,7 @@ class Image(Resource):
         try:
             present = full_reference(self.artifact.ref) in await host.containerd.images()
         except CommandFailed as error:
-            if error.code is None:  # after a timeout, the image may well be somebody else's
+            if error.code is None:  # after a timeout, the image may well have been here before
                 raise
             present = False  # containerd is not running yet
         archive = str(ARTIFACTS / self.artifact.sha256)
