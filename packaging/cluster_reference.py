@@ -123,7 +123,7 @@ DESCRIPTIONS = {
     },
     "etcdSnapshots": {
         "intervalHours": "Hours between automatic snapshots. 0 disables them.",
-        "retention": "Number of automatic snapshots to [keep](../concepts/data-retention.md#snapshots).",
+        "retention": "Number of snapshots of each series to [keep](../concepts/data-retention.md#snapshots).",
         "s3": "S3-compatible store to which snapshots are also uploaded.",
     },
     "rebootSchedule": {

@@ -135,7 +135,8 @@ def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
         raise Refused(f"no copy of the state in etcd found in {state_dir}", "run `kfctl etcd snapshot list`")
     with contextlib.closing(SqliteStore(state_dir / paths.REPLICA.name)) as store:
         return tuple(
-            msgspec.convert(each, SnapshotOverview, from_attributes=True) for each in Records(store).snapshots()
+            msgspec.convert(each, SnapshotOverview, from_attributes=True)
+            for each in snapshots.listed(state_dir, Records(store))
         )
 
 

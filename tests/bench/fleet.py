@@ -59,7 +59,7 @@ def status(fleet: RunningFleet, *, healthy: bool | None) -> float:
 
 def save_snapshot(fleet: RunningFleet) -> None:
     """Save the first snapshot now. Otherwise the scheduler does, and hosts converge while they should be at rest."""
-    _, result = fleet.kfctl("etcd", "snapshot", "save")
+    _, result = fleet.kfctl("etcd", "snapshot", "save", "first")
     assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
 
 

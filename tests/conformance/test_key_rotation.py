@@ -32,6 +32,7 @@ from kubefort_coordinator.engine.phase import DONE, Phase
 from kubefort_coordinator.operations.certs import rotate
 from kubefort_coordinator.operations.certs import rotate_workloads as readers
 from kubefort_coordinator.operations.certs.rotate_hosts import CompleteRotation, RecordKeyStep
+from kubefort_coordinator.phases import old_keys
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
@@ -185,14 +186,14 @@ async def test_key_rotation_on_a_real_control_plane(plane: ControlPlane) -> None
         await plane.through(readers.PublishCABundle())
         assert await plane.accepts(old_token) is (step != "drop")
         if step == "use":
-            await plane.through(readers.ReencryptSecrets())
+            await plane.through(old_keys.ReencryptSecrets())
             await plane.through(readers.RenewTokens())
             assert await plane.accepts(await plane.token())
     assert await plane.accepts(await plane.token())
     kept = await plane.api.get("Secret", "kept", "default")
     assert kept is not None
     assert base64.b64decode(kept["data"]["word"]) == b"mellon"
-    await plane.through(readers.DropOldCAs())
+    await plane.through(old_keys.DropOldCAs())
     await plane.through(CompleteRotation())
     await plane.take()
     shown = await plane.api.get("ConfigMap", "extension-apiserver-authentication", "kube-system")

@@ -179,6 +179,7 @@ class Reconciler:
                 cleanup.prune_artifacts(
                     self._host, {a.sha256 for r in resources if (a := getattr(r, "artifact", None))}
                 )
+        outcome.pending += [stuck] if stuck and outcome.error else []
         outcome.removed, outcome.error = [*outcome.removed, *removed], outcome.error or stuck
         self._report_applied(outcome, intact, repair=repair)
         self._remember(resources, outcome)

@@ -96,7 +96,7 @@ def _refuse_paths(spec: NodeSpec) -> None:
         *spec.snapshots,
         *(artifact for each in (spec.upgrade, spec.smoke_test) if each for artifact in each.artifacts),
         *((*spec.self_upgrade.packages, *spec.self_upgrade.rollback_packages) if spec.self_upgrade else ()),
-        *([spec.etcd.restore.snapshot] if spec.etcd and spec.etcd.restore and spec.etcd.restore.snapshot else []),
+        *spec.restored_snapshots,
     ]
     names += [("artifact", each.name) for each in artifacts]  # whatever their kind, these have no directory
     parts = [part for bundle in spec.bundles.values() for part in bundle]

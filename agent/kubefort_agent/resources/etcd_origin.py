@@ -12,7 +12,7 @@ from pathlib import Path
 from kubefort.errors import KubefortError
 from kubefort.model.spec import EtcdRestore
 from kubefort.system import files
-from kubefort.system.etcdutl import restore
+from kubefort.system.etcdutl import BUMP, restore
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.host import Host, etcdcopies, processes
@@ -96,7 +96,8 @@ class EtcdOrigin(Resource):
         fresh = host.path(ETCD_DATA / etcdcopies.SCRATCH)
         await asyncio.to_thread(shutil.rmtree, fresh, ignore_errors=True)
         source, copied = await self._source(host, own), self.restore.snapshot is None
-        await restore(host.path(self.tool), source, fresh, self.name, self.peer_url, self.token, copied=copied)
+        tool, bump = host.path(self.tool), BUMP + self.restore.behind
+        await restore(tool, source, fresh, self.name, self.peer_url, self.token, copied=copied, bump=bump)
         return fresh
 
     async def _source(self, host: Host, own: Path) -> Path:

@@ -288,7 +288,7 @@ def rotate_encryption_key(context: click.Context, until: str, timeout: float, dr
     \b
     accept  API servers can decrypt with the old or the new key.
     use     Every Secret is re-encrypted with the new key.
-    drop    The old key is removed from the API servers.
+    drop    The old key is retired. It can still decrypt a restored etcd snapshot.
 
     \b
     Examples:

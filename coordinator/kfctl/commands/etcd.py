@@ -103,7 +103,8 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
     The snapshot is verified with a test restore, encrypted, and copied to every control-plane host. It is also uploaded
     to S3 if cluster.yaml configures a bucket.
 
-    A snapshot with a NAME is kept until you delete it. A snapshot without a NAME expires like the automatic ones.
+    A snapshot with a NAME is kept until you delete it; you can have up to 20. A snapshot without a NAME is called
+    manual-TIME, and the latest 12 of those are kept. Neither kind expires a scheduled snapshot.
 
     \b
     Examples:
@@ -128,7 +129,8 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
     """Import an etcd snapshot from a file.
 
     FILE must be on the coordinator's host. It can be an encrypted snapshot of this cluster or a file from
-    `etcdctl snapshot save`. NAME is the name to store it under.
+    `etcdctl snapshot save`. NAME is the name to store it under. Without NAME, a snapshot that Kubefort saved keeps its
+    name, and any other is called added-TIME. An imported snapshot is kept until you delete it.
 
     This command does not change the data in etcd. To restore the imported snapshot, run `kfctl etcd restore`.
 
@@ -180,8 +182,8 @@ def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, outp
 def list_snapshots(context: click.Context, output: Output) -> None:
     """List etcd snapshots, oldest first.
 
-    The VERIFIED column shows when a snapshot last passed a test restore. Do not rely on a snapshot that is not
-    verified.
+    The VERIFIED column shows when a snapshot last passed a test restore. It shows "no" if the file is damaged, or is
+    not on the coordinator's host. Import another copy of such a snapshot with `kfctl etcd snapshot add`.
 
     \b
     Examples:
@@ -204,7 +206,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
                 each.name,
                 clock(each.created),
                 checked,
-                each.kubernetes_version,
+                each.kubernetes_version or "unknown",
                 *numbers,
                 "yes" if each.uploaded else "no",
             )
@@ -312,9 +314,12 @@ def restore(
        waits for etcd. Run the restore in another shell: it aborts the
        waiting command and completes the join.
 
-    The restore stops etcd and the API server on every connected control-plane host. One host starts a new etcd cluster
-    from the restored data, and the others join it. Then every kubelet restarts. Pods keep running, but the Kubernetes
-    API is unavailable during the restore. Each host keeps its previous data in /var/lib/etcd/member.before-*.
+    One host first tests the restore. If that fails, nothing is stopped.
+
+    The restore then stops etcd and the API server on every connected control-plane host. One host starts a new etcd
+    cluster from the restored data, and the others join it. Then every kubelet restarts. Pods keep running, but the
+    Kubernetes API is unavailable during the restore. Each host keeps its previous data in
+    /var/lib/etcd/member.before-*.
 
     The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
 

@@ -17,7 +17,7 @@ from kubefort.model.health import HostHealth
 from kubefort.model.operation import OperationState
 from kubefort.model.provided import secret_name, sources
 from kubefort.model.routes import RouteTable
-from kubefort.model.spec import EtcdRestore, NodeSpec
+from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus
 from kubefort.model.text import printable
 from kubefort.pki import identity
@@ -267,7 +267,8 @@ class Fleet(FleetServiceServicer):
     async def _file(self, sha256: str) -> AsyncIterator[Path]:
         """Yield the path of an artifact. Only a host that must restore a snapshot gets it decrypted: it has Secrets."""
         coordinator = self._coordinator
-        for record in coordinator.records.snapshots():
+        records = snapshots.listed(coordinator.directory, coordinator.records)
+        for record in sorted(records, key=lambda each: not each.verified):  # two names can have the same content
             if sha256 == record.sha256:
                 spec = coordinator.publisher.spec(CALLER.get().name)
                 if not (spec.is_control_plane and spec.reaches("prepared")):
@@ -280,8 +281,10 @@ class Fleet(FleetServiceServicer):
                     raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
                 yield snapshots.path(coordinator, record)
                 return
-            membership = coordinator.publisher.spec(CALLER.get().name).etcd
-            if sha256 == record.data_sha256 and membership and membership.restore == EtcdRestore(record.data):
+            if (
+                sha256 == record.data_sha256
+                and record.data in coordinator.publisher.spec(CALLER.get().name).restored_snapshots
+            ):
                 self._audit("FetchSnapshot", "name", record.name)
                 async with snapshots.decrypted(coordinator, record) as plain:
                     yield plain

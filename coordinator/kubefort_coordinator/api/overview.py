@@ -16,7 +16,7 @@ from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.agents.sessions import is_reachable
-from kubefort_coordinator.cluster import backup_coverage, fleet_ca
+from kubefort_coordinator.cluster import backup_coverage, fleet_ca, snapshots
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.fleet_view import FleetView
 from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
@@ -99,7 +99,7 @@ class Overviews:
             cluster=record.cluster if record else None,
             operations=tuple(map(summarized, self._runner.states())),
             previous_version=record.upgrade.old if record and record.upgrade else "",
-            snapshots=tuple(map(_snapshot_overview, coordinator.records.snapshots())),
+            snapshots=tuple(map(_snapshot_overview, snapshots.listed(coordinator.directory, coordinator.records))),
             backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
             unconfirmed=coordinator.records.is_unconfirmed(),
             store=coordinator.store_kind,

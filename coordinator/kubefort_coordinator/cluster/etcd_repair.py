@@ -21,6 +21,9 @@ RETRY_INTERVAL_S = {"failed": 600.0, "succeeded": 3600.0}
 Data that is corrupt again within an hour points to a bad disk, and a database that is full again holds too much data.
 A repair that an operator aborted or paused is never repeated."""
 
+STOP_PHASE = "stop-control-planes"
+"""The first phase of a restore that stops something."""
+
 REVISION_INTERVAL_S = 600.0
 """Seconds between two checks of the etcd revision."""
 
@@ -57,9 +60,9 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped:
         return None
-    lost = []
+    lost, stopped = [], _stopped_for_restore(coordinator)
     for host in _hosts(coordinator):
-        no_data = host.etcd is None or damage(coordinator, host.name) is not None
+        no_data = host.name not in stopped if host.etcd is None else damage(coordinator, host.name) is not None
         if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= CONFIRM_S:
             lost.append(host.name)
     views = reported(coordinator)
@@ -69,6 +72,13 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     free = (name for name in lost if name not in ids or not remove_blocker((*views.values(),), ids[name]))
     name = next((name for name in free if _may_try(coordinator, name)), None)
     return RebuildEtcdArguments(name) if name is not None else None
+
+
+def _stopped_for_restore(coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the hosts of an unfinished restore. The operator may have aborted it to go back to their data."""
+    restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
+    stops = [each for each in restores if any(p.name == STOP_PHASE and p.started for p in each.state.phases)]
+    return stops[-1].hosts if stops and stops[-1].state.status != "succeeded" else ()
 
 
 async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArguments | None:

@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
 import msgspec
@@ -17,18 +17,19 @@ from kubefort.model.spec import Artifact
 from kubefort.system import files
 from kubefort.system.paths import SNAPSHOTS
 
+from kubefort_coordinator.clients.etcd import snapshot_contents
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import check, save
 from kubefort_coordinator.cluster.etcd_members import member_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
-from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.state import retention
-from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, HostRecord, SnapshotRecord
+from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, HostRecord, Records, SnapshotRecord
 from kubefort_coordinator.util import encryption
 from kubefort_coordinator.util.disk_space import require_disk_space
 
 WORK = ".work"
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 COMPRESSION_RATIO = 5
 """Approximate compression ratio of a Kubernetes cluster's etcd data."""
 TEST_SIZE = 64 << 20
@@ -48,23 +49,57 @@ def directory(coordinator: Coordinator) -> Path:
 
 def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
     """Return the path of a snapshot's encrypted file: the local agent's copy if another coordinator saved it."""
-    own, agents = directory(coordinator) / record.artifact.name, SNAPSHOTS / record.artifact.name
-    return agents if not own.exists() and agents.exists() else own
+    return _path(coordinator.directory, record)
+
+
+def _path(state: Path, record: SnapshotRecord) -> Path:
+    own, agents = state / "snapshots" / record.artifact.name, SNAPSHOTS / record.artifact.name
+    return agents if not os.path.exists(own) and os.path.exists(agents) else own
+
+
+def listed(state: Path, records: Records) -> list[SnapshotRecord]:
+    """Return all snapshots, oldest first. One counts as verified only while its file is on this host.
+
+    A backup has the records but not the files. `state` is the coordinator's directory.
+    """
+    return [
+        each if _path(state, each).exists() else msgspec.structs.replace(each, verified=0.0)
+        for each in records.snapshots()
+    ]
+
+
+def usable(coordinator: Coordinator) -> list[SnapshotRecord]:
+    """Return the snapshots that are verified and at hand, oldest first."""
+    return [each for each in listed(coordinator.directory, coordinator.records) if each.verified]
+
+
+def expired(coordinator: Coordinator, names: Iterable[str], newer: Iterable[SnapshotRecord]) -> set[str]:
+    """Return those of `names` that the snapshots `newer` expire. An import expires none: its name proves no age."""
+    count = coordinator.records.require_cluster().cluster.etcd_snapshots.retention
+    return retention.expired(names, (each.name for each in newer if not each.imported), count)
 
 
 def check_syntax(name: str) -> None:
     """Raise InvalidInput if no snapshot can have this name."""
-    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", name):
+    if not _NAME.fullmatch(name):
         raise InvalidInput(f"invalid snapshot name {name!r}", "use at most 63 letters, digits, dots and dashes")
 
 
 def check_name(name: str, coordinator: Coordinator) -> None:
-    """Raise InvalidInput if a new snapshot cannot have this name, or Refused if the name is taken."""
+    """Raise InvalidInput if a new snapshot cannot have this name, or Refused if it is taken or one too many."""
     check_syntax(name)
-    if retention.is_automatic(name):
-        raise InvalidInput(f"the name {name} is reserved for automatic snapshots", "choose another name, or omit it")
+    if retention.series_of(name):
+        raise InvalidInput(f"the name {name} is reserved for snapshots that expire", "choose another name, or omit it")
     if any(record.name == name for record in coordinator.records.snapshots()):
         raise Refused(f"snapshot {name} already exists", "choose another name; see `kfctl etcd snapshot list`")
+    named = [
+        each for each in coordinator.records.snapshots() if not each.imported and not retention.series_of(each.name)
+    ]
+    if len(named) >= retention.MAX_NAMED:
+        raise Refused(
+            f"cannot save snapshot {name}: {len(named)} named snapshots exist (the limit is {retention.MAX_NAMED})",
+            f"omit the name, or delete one first, such as the oldest: `kfctl etcd snapshot delete {named[0].name}`",
+        )
 
 
 def ensure_key(coordinator: Coordinator) -> bool:
@@ -75,21 +110,30 @@ def ensure_key(coordinator: Coordinator) -> bool:
     return not coordinator.records.snapshots() and coordinator.pki.ensure_snapshot_key()
 
 
-async def create(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
-    """Save a snapshot from a healthy member and delete expired ones. Raises Unavailable if no member is healthy."""
+async def create(coordinator: Coordinator, name: str = "", series: str = retention.MANUAL) -> SnapshotRecord:
+    """Save a snapshot as `name`, or as the next of a series, and delete the expired ones.
+
+    Raises Unavailable if no member is healthy.
+    """
     async with coordinator.etcd() as etcd:
         source = await _healthy_endpoint(etcd)
         require_space_for(coordinator, (await etcd.status(source)).db_size)
         async with workspace(coordinator) as work:
             plain = work / "snapshot.db"
             await save(etcd.snapshot(source), plain)
-            record = await store(coordinator, plain, name or _free_name(coordinator, "etcd"))
+            found = await _examine(coordinator, plain)
+            version = coordinator.records.require_cluster().cluster.kubernetes_version
+            name = name or _free_name(coordinator, series)
+            record = msgspec.structs.replace(found, name=name, created=found.verified, kubernetes_version=version)
+            record = await _store(coordinator, plain, record)
     _drop_expired(coordinator)
     return record
 
 
 async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted_only: bool = False) -> SnapshotRecord:
     """Import a snapshot file from this host: one that Kubefort encrypted, or one from `etcdctl snapshot save`.
+
+    Without `name`, it gets the name of the snapshot with the same digest, or else the name in Kubefort's file name.
 
     Args:
         encrypted_only: Reject unencrypted files, which anyone with write access to their source could have forged.
@@ -112,36 +156,55 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
                 raise KubefortError(f"{file} cannot be decrypted: {error.__cause__}", error.hint) from error
         else:
             await asyncio.to_thread(shutil.copyfile, file, plain)
-        return await store(coordinator, plain, name or _free_name(coordinator, "added"), created, own=is_encrypted)
+        found = await _examine(coordinator, plain)
+        name = name or _import_name(coordinator, file, found.data_sha256)
+        found = msgspec.structs.replace(found, name=name, created=found.created or created, imported=True)
+        return await _store(coordinator, plain, found)
 
 
-async def store(
-    coordinator: Coordinator, plain: Path, name: str, created: float = 0.0, *, own: bool = True
-) -> SnapshotRecord:
-    """Verify a snapshot in the workspace, encrypt it unless an encrypted copy is next to it, and record it.
+def _import_name(coordinator: Coordinator, file: Path, data_sha256: str) -> str:
+    records = coordinator.records.snapshots()
+    own = file.name.removesuffix(SNAPSHOT_SUFFIX) if file.name.endswith(SNAPSHOT_SUFFIX) else ""
+    if same := [each.name for each in records if each.data_sha256 == data_sha256]:
+        return own if own in same else same[0]
+    is_free = _NAME.fullmatch(own) and all(each.name != own for each in records)
+    return own if is_free else _free_name(coordinator, "added")
 
-    `created` is in seconds since 1970 (0: now), and `own` is false if the snapshot may be from another cluster.
-    Raises Refused if a different snapshot has that name.
-    """
-    cluster, now = coordinator.records.require_cluster().cluster, coordinator.clock()
+
+async def _examine(coordinator: Coordinator, plain: Path) -> SnapshotRecord:
+    """Verify a snapshot in the workspace, and return a record of what the file itself says. It has no name yet."""
     found = await check(restore_tool(coordinator), plain)
+    contents = await asyncio.to_thread(snapshot_contents.read, plain)
+    return SnapshotRecord(
+        name="",
+        created=contents.taken,
+        verified=coordinator.clock(),
+        size=0,
+        revision=found.revision,
+        keys=found.keys,
+        kubernetes_version=contents.kubernetes_version,
+        sha256="",
+        data_size=plain.stat().st_size,
+        data_sha256=await asyncio.to_thread(files.sha256, plain),
+        encryption_keys=contents.encryption_keys,
+        cas=contents.cas,
+    )
+
+
+async def _store(coordinator: Coordinator, plain: Path, record: SnapshotRecord) -> SnapshotRecord:
+    """Encrypt a verified snapshot unless an encrypted copy is next to it, and record it with that file's checksum.
+
+    Raises Refused if a different snapshot has its name.
+    """
     ensure_key(coordinator)
     encrypted = plain.with_suffix(".encrypted")
     if not encrypted.exists():
         await asyncio.to_thread(encryption.encrypt_file, plain, encrypted, coordinator.pki.snapshot_key)
-    record = SnapshotRecord(
-        name=name,
-        created=created or now,
-        verified=now,
-        size=encrypted.stat().st_size,
-        revision=found.revision,
-        keys=found.keys,
-        kubernetes_version=cluster.kubernetes_version,
-        data_size=plain.stat().st_size,
-        data_sha256=await asyncio.to_thread(files.sha256, plain),
-        sha256=await asyncio.to_thread(files.sha256, encrypted),
-        encryption=versions(coordinator.records.require_cluster(), "encryption")[0] if own else 0,
-    )
+    size, sha256 = encrypted.stat().st_size, await asyncio.to_thread(files.sha256, encrypted)
+    record = msgspec.structs.replace(record, size=size, sha256=sha256)
+    for known in coordinator.records.snapshots():
+        if (known.name, known.data_sha256) == (record.name, record.data_sha256):
+            record = msgspec.structs.replace(record, created=known.created, uploaded=known.uploaded)
     await _protect_existing(coordinator, record)
     os.replace(encrypted, directory(coordinator) / record.artifact.name)
     files.sync_directory(directory(coordinator))
@@ -163,7 +226,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
         coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=0.0))
         raise KubefortError(
             f"{source} is {'damaged: its checksum has changed' if source.exists() else 'missing'}",
-            f"copy {SNAPSHOTS / source.name} from a control-plane host to {directory(coordinator)}, then retry",
+            how_to_recover(record),
         )
     require_space_for(coordinator, record.data_size)
     try:
@@ -176,6 +239,13 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
             f"check disk space, memory and the snapshot key, then run `kfctl etcd snapshot verify {record.name}`",
         ) from error
     coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=coordinator.clock()))
+
+
+def how_to_recover(record: SnapshotRecord) -> str:
+    """Return the hint for a snapshot whose file is missing or damaged."""
+    fetch = f", or run `kfctl etcd snapshot fetch {record.name}`" if record.uploaded else ""
+    file = SNAPSHOTS / record.artifact.name
+    return f"copy {file} from a control-plane host and run `kfctl etcd snapshot add FILE`{fetch}"
 
 
 def delete(coordinator: Coordinator, name: str) -> bool:
@@ -206,6 +276,19 @@ async def collect(coordinator: Coordinator, host: HostRecord) -> None:
             files.sync_directory(target.parent)
 
 
+def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
+    """Return the snapshots of which `host` has the only copy, as after a coordinator was restored elsewhere."""
+    others = (other for other in coordinator.records.control_plane_hosts() if other.name != host.name)
+    elsewhere = {each.name for other in others for each in other.snapshots}
+    elsewhere |= {each.artifact.name for each in coordinator.records.snapshots() if each.uploaded}
+    return [
+        each.name.removesuffix(SNAPSHOT_SUFFIX)
+        for each in host.snapshots
+        if each.name not in elsewhere
+        and not any(os.path.exists(place / each.name) for place in (directory(coordinator), SNAPSHOTS))
+    ]
+
+
 def being_restored(coordinator: Coordinator) -> set[str]:
     """Return the names of the snapshots that an unfinished restore needs."""
     restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
@@ -218,10 +301,10 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
 
     The host's copy may be the only good one: the coordinator's is damaged, or its state is older than the snapshot.
     """
-    records = coordinator.records.snapshots()
-    verified = {each.name: each.artifact for each in records if each.verified}
+    records, good = coordinator.records.snapshots(), usable(coordinator)
+    verified = {each.name: each.artifact for each in good}
     held = {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in host.snapshots}
-    gone = retention.expired(held, verified, _retention(coordinator)) - {each.name for each in records}
+    gone = expired(coordinator, held, good) - {each.name for each in records}
     return (*(each for name, each in held.items() if name not in {*gone, *verified}), *verified.values())
 
 
@@ -230,10 +313,7 @@ async def decrypted(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIt
     """Yield the path of a temporary, decrypted copy of a snapshot."""
     source = path(coordinator, record)
     if not source.exists():
-        raise KubefortError(
-            f"{source} is missing",
-            f"copy /var/lib/kubefort/snapshots/{source.name} from a control-plane host, or use another snapshot",
-        )
+        raise KubefortError(f"{source} is missing", how_to_recover(record))
     async with workspace(coordinator) as work:
         await asyncio.to_thread(encryption.decrypt_file, source, work / "snapshot.db", coordinator.pki.snapshot_key)
         yield work / "snapshot.db"
@@ -269,10 +349,6 @@ async def _healthy_endpoint(etcd: EtcdClient) -> str:
     return source.client_urls[0]
 
 
-def _retention(coordinator: Coordinator) -> int:
-    return coordinator.records.require_cluster().cluster.etcd_snapshots.retention
-
-
 def _free_name(coordinator: Coordinator, prefix: str) -> str:
     return retention.next_name(prefix, (record.name for record in coordinator.records.snapshots()), coordinator.clock())
 
@@ -304,7 +380,9 @@ def _drop_expired(coordinator: Coordinator) -> None:
     records = coordinator.records.snapshots()
     names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
     names |= {each.name for each in records}
-    gone = retention.expired(names, (each.name for each in records if each.verified), _retention(coordinator))
-    for name in gone - being_restored(coordinator):
+    kept = {each.name for each in records if each.imported} | being_restored(coordinator)
+    if upgrade := coordinator.records.require_cluster().upgrade:  # the last resort if a rollback is impossible
+        kept.add(upgrade.snapshot)
+    for name in expired(coordinator, names, usable(coordinator)) - kept:
         coordinator.records.delete_snapshot(name)
         files.remove(directory(coordinator) / f"{name}{SNAPSHOT_SUFFIX}")

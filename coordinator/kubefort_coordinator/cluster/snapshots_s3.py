@@ -13,7 +13,6 @@ from kubefort.system import files
 from kubefort_coordinator.clients.s3 import Bucket, Stored
 from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state import retention
 from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
 
 
@@ -39,12 +38,13 @@ async def stored(coordinator: Coordinator) -> dict[str, Stored]:
 async def upload(coordinator: Coordinator) -> None:
     """Upload the verified snapshots that the store lacks, then delete the expired ones from it.
 
+    Imported snapshots are left out, because `fetch` would take the last upload for the latest snapshot.
     No object is overwritten. Raises Refused, after the rest is done, if a different snapshot there has a local name.
     """
     store, remote, conflicts = bucket(coordinator), await stored(coordinator), []
-    for record in coordinator.records.snapshots():
+    for record in snapshots.usable(coordinator):
         file = snapshots.path(coordinator, record)
-        if not record.verified or not file.exists() or (record.uploaded and record.name in remote):
+        if record.imported or not file.exists() or (record.uploaded and record.name in remote):
             continue
         if record.name not in remote:
             await store.put(file)
@@ -52,10 +52,9 @@ async def upload(coordinator: Coordinator) -> None:
             conflicts.append(record.name)
             continue
         _mark_uploaded(coordinator, record)
-    count = coordinator.records.require_cluster().cluster.etcd_snapshots.retention
     records, remote = coordinator.records.snapshots(), await stored(coordinator)
-    safe = (record.name for record in records if record.verified and record.name in remote)
-    for name in sorted(retention.expired(remote, safe, count) - {record.name for record in records}):
+    safe = (record for record in records if record.verified and record.name in remote)
+    for name in sorted(snapshots.expired(coordinator, remote, safe) - {record.name for record in records}):
         await store.remove(remote[name].name)
     if conflicts:
         raise Refused(

@@ -13,14 +13,14 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.system import log
 
-from kubefort_coordinator.cluster import etcd_repair, replication, vip
+from kubefort_coordinator.cluster import etcd_repair, replication, snapshots, vip
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import reboot_schedule
-from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.state import retention
 
 LOG = log.get("schedule")
 
@@ -52,20 +52,26 @@ def rotation_due(coordinator: Coordinator) -> bool:
 
 
 def snapshot_due(coordinator: Coordinator) -> bool:
-    """Return whether the latest verified snapshot is too old, or there is none whose Secrets can be decrypted."""
+    """Return whether no usable snapshot was taken within the interval.
+
+    Snapshots that others can expire, and failures of their requests, do not postpone the schedule. A snapshot from the
+    future is ignored, so a clock that was set back causes one snapshot, and not a run that expires all earlier ones.
+    """
     record, now = coordinator.records.cluster(), coordinator.clock()
     if record is None or not record.bootstrapped or not record.cluster.etcd_snapshots.interval_hours:
         return False
     states = [each.state for each in coordinator.records.operations()]
     if any(each.kind == "bootstrap" and 0 <= now - (each.ended or now) < FIRST_AFTER_S for each in states):
         return False
-    tries = [each for each in states if each.kind == "etcd-snapshot"]
-    if tries and (tries[-1].status == "running" or (tries[-1].error and 0 <= now - tries[-1].ended < RETRY_AFTER_S)):
+    if any((each.kind, each.status) == ("etcd-snapshot", "running") for each in states):
         return False
-    readable = versions(record, "encryption")
-    found = [each for each in coordinator.records.snapshots() if each.verified and each.encryption in readable]
-    newest = max((each.created for each in found), default=0.0)
-    return not 0 <= now - newest < record.cluster.etcd_snapshots.interval_hours * 3600.0
+    tries = [each for each in states if (each.kind, each.requested_by) == ("etcd-snapshot", "scheduler")]
+    if tries and tries[-1].error and 0 <= now - tries[-1].ended < RETRY_AFTER_S:
+        return False
+    lasting = (
+        each for each in snapshots.usable(coordinator) if retention.series_of(each.name) in ("", retention.SCHEDULED)
+    )
+    return not any(0 <= now - each.created < record.cluster.etcd_snapshots.interval_hours * 3600.0 for each in lasting)
 
 
 async def _rebuild(coordinator: Coordinator) -> Document | None:
@@ -73,7 +79,7 @@ async def _rebuild(coordinator: Coordinator) -> Document | None:
 
 
 async def _snapshot(coordinator: Coordinator) -> Document | None:
-    return SnapshotArguments() if snapshot_due(coordinator) else None
+    return SnapshotArguments(scheduled=True) if snapshot_due(coordinator) else None
 
 
 async def _rotate(coordinator: Coordinator) -> Document | None:

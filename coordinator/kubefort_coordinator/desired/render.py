@@ -223,6 +223,7 @@ def render(
         else None,
         smoke_test=host.smoke_test,
         snapshots=host.snapshots,
+        trial_restore=host.trial_restore,
         term=record.term,
         adopted=host.adopted,
         store_epoch=record.store_epoch,

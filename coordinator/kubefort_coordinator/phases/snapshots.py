@@ -13,6 +13,7 @@ from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.state import retention
 
 TIMEOUT_S = 60.0
 """Seconds to wait for one host to fetch its snapshots before moving on to the next host."""
@@ -20,24 +21,39 @@ TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class SaveSnapshot(Phase):
-    """Save an etcd snapshot, or import `file`. The snapshot is recorded only after a successful test restore."""
+    """Save an etcd snapshot as `snapshot`, or as the next of `series`. It is recorded after a test restore."""
 
     snapshot: str = ""
-    file: str = ""
+    series: str = retention.MANUAL
     name: ClassVar[str] = "save-snapshot"
     exclusive: ClassVar[bool] = True
 
     @property
     def title(self) -> str:
-        return f"Import and verify snapshot file {self.file}" if self.file else "Save and verify an etcd snapshot"
+        return "Save and verify an etcd snapshot"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not self.snapshot or all(each.name != self.snapshot for each in coordinator.records.snapshots()):
-            if self.file:
-                await snapshots.add(coordinator, Path(self.file), self.snapshot)
-            else:
-                await snapshots.create(coordinator, self.snapshot)
+            await snapshots.create(coordinator, self.snapshot, self.series)
         return DONE
+
+
+@dataclass(frozen=True)
+class ImportSnapshot(Phase):
+    """Import a snapshot file. It is recorded after a successful test restore."""
+
+    snapshot: str = ""
+    file: str = ""
+    name: ClassVar[str] = "import-snapshot"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Import and verify snapshot file {self.file}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = await snapshots.add(coordinator, Path(self.file), self.snapshot)
+        return DONE if self.snapshot else Done(f"the name of the snapshot is {record.name}")
 
 
 @dataclass(frozen=True)

@@ -201,12 +201,22 @@ class Pki:
             return b"".join(_public(self._read(_path_of("pki/sa.key", version))) for version in versions)
         if name == SIGNING:
             return self.secret("pki/ca.crt", versions[:1])
-        if name == "encryption-config" and len(versions) > 1:
-            configs = [yaml.safe_load(self._read(_path_of(name, version))) for version in versions]
-            return _encryption_config([key for config in configs for key in _encryption_keys(config)]).encode()
+        if name == "encryption-config" and max(versions) > 1:
+            return _encryption_config(self._readable_keys(versions)).encode()
         if name.endswith(".crt"):
             return b"".join(self._read(_path_of(name, version)) for version in versions)
         return self._read(_path_of(name, versions[0]))
+
+    def encryption_key_names(self, versions: Sequence[int]) -> set[str]:
+        """Return PROVIDER:NAME of each key with which an API server that uses `versions` decrypts Secrets."""
+        return {f"secretbox:{name}" for name, _ in self._readable_keys(versions)}
+
+    def _readable_keys(self, versions: Sequence[int]) -> list[tuple[str, str]]:
+        """Return the encryption keys of `versions`, then all earlier ones, which Secrets in a snapshot may need."""
+        paths = [_path_of("encryption-config", version) for version in versions]
+        earlier = (_path_of("encryption-config", version) for version in range(min(versions) - 1, 0, -1))
+        paths += [path for path in earlier if (self._directory / path).exists()]
+        return [key for path in paths for key in _encryption_keys(yaml.safe_load(self._read(path)))]
 
     def ensure_vip_key(self, id: int) -> str:
         """Create the VRRP authentication key `id` if it is missing, and return the name of its secret."""

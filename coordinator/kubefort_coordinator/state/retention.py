@@ -1,5 +1,6 @@
 """Decide which etcd snapshots expire on the coordinator, the hosts and S3 (docs/concepts/data-retention.md).
 
+A snapshot without a name of its own is called SERIES-TIME, and only newer snapshots of the same series expire it.
 The rule reads names only, so it also covers snapshots that a coordinator restored from an older backup does not know.
 """
 
@@ -10,6 +11,11 @@ import contextlib
 import re
 import time
 from collections.abc import Iterable
+
+SCHEDULED, MANUAL, BEFORE_UPGRADE, BEFORE_RESTORE = SERIES = ("etcd", "manual", "before-upgrade", "before-restore")
+
+MAX_NAMED = 20
+"""The most snapshots that can be saved with a name. They never expire, and they share a disk with etcd."""
 
 _TIME = "%Y%m%dT%H%M%SZ"
 
@@ -25,12 +31,17 @@ def next_name(prefix: str, names: Iterable[str], now: float) -> str:
     return time.strftime(f"{prefix}-{_TIME}", time.gmtime(now))
 
 
-def is_automatic(name: str) -> bool:
-    """Return whether this is the name of a snapshot that was saved without one. Only those expire."""
-    return re.fullmatch(r"etcd-[0-9]{8}T[0-9]{6}Z", name) is not None
+def series_of(name: str) -> str:
+    """Return the series of a snapshot, or "" for one that never expires."""
+    match = re.fullmatch(r"(.+)-[0-9]{8}T[0-9]{6}Z", name)
+    return match[1] if match and match[1] in SERIES else ""
 
 
 def expired(names: Iterable[str], verified: Iterable[str], retention: int) -> set[str]:
-    """Return the automatic snapshots among `names` that are older than `retention` verified automatic snapshots."""
-    newest = sorted(filter(is_automatic, {*verified}))[-retention:]
-    return {name for name in names if is_automatic(name) and len(newest) == retention and name < newest[0]}
+    """Return the snapshots among `names` that are older than `retention` verified snapshots of their series."""
+    good = {*verified}
+    return {
+        name
+        for name in names
+        if (series := series_of(name)) and sum(each > name and series_of(each) == series for each in good) >= retention
+    }

@@ -103,7 +103,7 @@ profiling: false
 profile: none
 
 # Scheduled etcd snapshots (intervalHours: 0 disables them). Each snapshot is verified by a test restore. The
-# coordinator and every control-plane host keep the newest `retention` snapshots, encrypted.
+# coordinator and every control-plane host keep the newest `retention` of them, encrypted.
 etcdSnapshots: {intervalHours: 6, retention: 12, s3: null}
 # etcdSnapshots:
 #   s3: {bucket: backups, endpoint: "https://s3.amazonaws.com", region: "", prefix: ""}   # also upload to S3

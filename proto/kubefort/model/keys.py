@@ -4,6 +4,7 @@
 
 After `accept`, consumers trust both the old and the new key. After `use`, the new key signs and encrypts. After `drop`,
 the old key is no longer trusted. A secret that holds several versions lists the active one first.
+Earlier encryption keys are never dropped for reading, because a restored etcd snapshot needs them.
 """
 
 from __future__ import annotations

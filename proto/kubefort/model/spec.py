@@ -73,8 +73,19 @@ class Node(Document, frozen=True):
 
 
 class EtcdRestore(Document, frozen=True):
-    """The source for the first member of a restored cluster: a snapshot, or the host's own data if None."""
+    """The source for the first member of a restored cluster: a snapshot, or the host's own data if None.
 
+    `behind` is the number of revisions by which the cluster is known to have been ahead of the source.
+    """
+
+    snapshot: Artifact | None = None
+    behind: int = 0
+
+
+class TrialRestore(Document, frozen=True):
+    """A request to test a restore while the old etcd still runs. The host reports `token` once the test has passed."""
+
+    token: str
     snapshot: Artifact | None = None
 
 
@@ -178,6 +189,7 @@ class NodeSpec(Document, frozen=True):
             reads them, to learn what happened after its backup.
         renew_before: Certificates issued before this Unix time are renewed.
         snapshots: The encrypted etcd snapshots that this host stores for the coordinator.
+        trial_restore: Set on the host that is about to restore etcd.
         term: The coordinator's term. A coordinator restored from a backup has a higher term than its predecessor.
         containerd: The containerd package version to install now, or "" to keep the installed version.
         adopted: kubeadm set up this host, and Kubefort takes over the existing files.
@@ -211,6 +223,7 @@ class NodeSpec(Document, frozen=True):
     key_versions: dict[Key, tuple[int, ...]] = {}
     renew_before: float = 0.0
     snapshots: tuple[Artifact, ...] = ()
+    trial_restore: TrialRestore | None = None
     term: int = 0
     self_upgrade: SelfUpgradeSpec | None = None
     reboot: RebootSpec | None = None
@@ -249,6 +262,12 @@ class NodeSpec(Document, frozen=True):
         """Return whether the API server, controller manager and scheduler must run. They require etcd."""
         stored = self.etcd is not None or bool(self.cluster.external_etcd)
         return self.is_control_plane and self.reaches("control-plane") and stored
+
+    @property
+    def restored_snapshots(self) -> tuple[Artifact, ...]:
+        """Return the decrypted snapshots that the host needs for a restore."""
+        sources = (self.trial_restore, self.etcd.restore if self.etcd else None)
+        return tuple(each.snapshot for each in sources if each and each.snapshot)
 
     @property
     def is_first(self) -> bool:

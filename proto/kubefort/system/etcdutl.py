@@ -41,20 +41,20 @@ async def restore(
     token: str,
     *,
     copied: bool = False,
-    bump: bool = True,
+    bump: int = BUMP,
 ) -> None:
     """Restore a snapshot into the data directory `target`, as the first member of a new cluster.
 
     Args:
         token: The initial-cluster-token, which keeps out members of the previous cluster.
         copied: `source` is a member's database file, which has no trailing checksum, instead of a snapshot.
-        bump: Increase the revision so that watchers relist, if the tool supports it (etcd 3.6, and late patch
-            releases of 3.4 and 3.5).
+        bump: Increase the revision by this much, so that watchers relist, if the tool supports it (etcd 3.6, and late
+            patch releases of 3.4 and 3.5).
 
     Raises:
         CommandFailed: The snapshot is corrupt.
     """
-    jump = (f"--bump-revision={BUMP}", "--mark-compacted") if bump and await can_bump(tool) else ()
+    jump = (f"--bump-revision={bump}", "--mark-compacted") if bump and await can_bump(tool) else ()
     await run(
         *(str(tool), "snapshot", "restore", str(source), f"--data-dir={target}", f"--name={name}"),
         *(f"--initial-cluster={name}={peer_url}", f"--initial-advertise-peer-urls={peer_url}"),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import json
+from typing import Any
 
 import pytest
 
@@ -38,10 +40,16 @@ def revision(operator: Operator) -> int:
     return int(json.loads(operator.kubectl("get", "--raw=/api/v1/configmaps"))["metadata"]["resourceVersion"])
 
 
+def listed(operator: Operator) -> dict[str, dict[str, Any]]:
+    found = json.loads(operator.first.run("kfctl", "etcd", "snapshot", "list", "-o", "json"))
+    return {each["name"]: each for each in found}
+
+
 def test_snapshot_is_verified_and_stored_on_every_control_plane_host(operator: Operator) -> None:
     create_config_map(operator, "saved")
+    operator.kubectl("create", "secret", "generic", "kept", "--from-literal=word=mellon")
     operator.first.run("kfctl", "etcd", "snapshot", "save", SNAPSHOT, timeout=300)
-    (saved,) = json.loads(operator.first.run("kfctl", "etcd", "snapshot", "list", "-o", "json"))
+    saved = listed(operator)[SNAPSHOT]
     assert (saved["name"], saved["verified"] > 0, saved["keys"] > 100) == (SNAPSHOT, True, True)
     for host in operator.control_planes:
         assert host.run("stat", "--format=%a", SNAPSHOT_FILE).strip() == "600"
@@ -55,6 +63,17 @@ def test_restore_refuses_healthy_etcd(operator: Operator) -> None:
     checks.cluster_works(operator)
 
 
+def test_import_after_a_key_rotation_is_described_by_its_file(operator: Operator) -> None:
+    saved, copy = listed(operator)[SNAPSHOT], f"/root/{SNAPSHOT}.db.gz.age"
+    operator.first.run("cp", SNAPSHOT_FILE, copy)
+    operator.first.run("kfctl", "etcd", "snapshot", "delete", SNAPSHOT, "--yes", timeout=300)
+    operator.first.run("kfctl", "certs", "rotate-encryption-key", timeout=900)
+    operator.first.run("kfctl", "etcd", "snapshot", "add", copy, timeout=300)
+    added = listed(operator)[SNAPSHOT]
+    assert (added["kubernetesVersion"], added["verified"] > 0) == (CURRENT, True)
+    assert abs(added["created"] - saved["created"]) < 60
+
+
 @pytest.mark.parametrize("source", [SNAPSHOT, "--from-host=cp1"])
 def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source: str) -> None:
     create_config_map(operator, f"late-{len(config_maps(operator))}")
@@ -66,6 +85,9 @@ def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source
         operator.first.run("kfctl", "etcd", "restore", source, "--yes", timeout=900)
     assert config_maps(operator) == ({"saved"} if source == SNAPSHOT else before)
     assert revision(operator) > last
+    assert base64.b64decode(operator.get("secret", "kept")["data"]["word"]) == b"mellon"
+    stored = checks.etcdctl(operator, "get", "/registry/secrets/default/kept", "--print-value-only")
+    assert "k8s:enc:secretbox:v1:key2-" in stored
     create_config_map(operator, f"after-{len(config_maps(operator))}")
     after = config_maps(operator)
     with operator.steps.step("the other hosts boot and rejoin automatically"):

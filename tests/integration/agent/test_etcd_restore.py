@@ -10,13 +10,15 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError, Unavailable
+from kubefort.model import reasons
 from kubefort.model.spec import Artifact, EtcdRestore
 from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, can_bump
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host
 from kubefort_agent.host.host import CoordinatorSource
-from kubefort_agent.resources import EtcdOrigin
+from kubefort_agent.resources import EtcdOrigin, trial_restore
+from kubefort_agent.resources.base import ResourceError
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import save
 
@@ -85,7 +87,7 @@ async def test_restored_member_has_its_data_and_revisions_keep_increasing(
         members.processes[0].stop()
         snapshot = Artifact("snapshot", "s", hashlib.sha256(file.read_bytes()).hexdigest(), file.stat().st_size)
         here.source = Given(file)
-        wanted = origin(members, 0, EtcdRestore(snapshot if source == "snapshot" else None))
+        wanted = origin(members, 0, EtcdRestore(snapshot if source == "snapshot" else None, behind=BUMP))
         assert await wanted.diff(here) != ()
         await wanted.apply(here)
         assert await wanted.diff(here) == ()
@@ -93,7 +95,30 @@ async def test_restored_member_has_its_data_and_revisions_keep_increasing(
         revision = await serving(members, client, 0)
         assert await client.get("/registry/3") == b"3"
         assert await client.get("/registry/late") == (None if source == "snapshot" else b"late")
-        assert revision > (last + BUMP / 2 if await can_bump(here.path(TOOL)) else 0)
+        assert revision > (last + 1.5 * BUMP if await can_bump(here.path(TOOL)) else 0)
+
+
+@pytest.mark.parametrize("source", ["snapshot", "own data", "damaged snapshot", "no data"])
+async def test_a_trial_restore_leaves_the_running_member_alone(members: Members, source: str, tmp_path: Path) -> None:
+    here, file = host(members, 1 if source == "no data" else 0), tmp_path / "snapshot.db"
+    here.source, before = Given(file), sorted(here.path(ETCD_DATA).iterdir())
+    trial = trial_restore.TrialRestore(
+        "t", Artifact("snapshot", "s", "a" * 64, 1) if "snapshot" in source else None, TOOL
+    )
+    async with members.client(0) as client:
+        await save(client.snapshot(members.endpoint(0)), file)
+        if source in ("snapshot", "own data"):
+            await trial.apply(here)
+            assert (await trial.diff(here), trial_restore.passed(here.root)) == ((), "t")
+        else:
+            file.write_bytes(file.read_bytes()[:-1] + b"damage")
+            with pytest.raises(ResourceError) as caught:
+                await trial.apply(here)
+            assert (caught.value.reason, trial_restore.passed(here.root)) == (reasons.TRIAL_RESTORE_FAILED, "")
+        assert await client.get("/registry/3") == b"3"
+    for step in await trial.undo(here):
+        await step.run(here)
+    assert (sorted(here.path(ETCD_DATA).iterdir()), trial_restore.passed(here.root)) == (before, "")
 
 
 async def test_member_of_the_old_cluster_joins_after_its_data_is_renamed(members: Members) -> None:

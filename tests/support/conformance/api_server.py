@@ -23,6 +23,7 @@ class ApiServer:
     url: str
     ca: CertificateAuthority
     client: KubernetesClient
+    etcd_url: str
 
     def client_of(self, common_name: str, organization: str, *servers: str) -> KubernetesClient:
         pair = self.ca.issue(common_name, organization)
@@ -80,4 +81,4 @@ async def api_server(directory: Path, version: str, *flags: str) -> AsyncIterato
             assert ok, why
 
         await eventually(ready, database, server)
-        yield ApiServer(url, ca, client)
+        yield ApiServer(url, ca, client, f"https://127.0.0.1:{client_port}")

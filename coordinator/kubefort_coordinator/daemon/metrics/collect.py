@@ -18,6 +18,7 @@ from kubefort.system import paths
 
 from kubefort_coordinator.cluster import backup_coverage, fleet_ca, vip
 from kubefort_coordinator.cluster.services import holders
+from kubefort_coordinator.cluster.snapshots import listed
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.metrics import catalog, hosts
 from kubefort_coordinator.daemon.metrics.catalog import Sample
@@ -164,7 +165,7 @@ def _service_addresses(coordinator: Coordinator, cluster: ClusterRecord) -> Iter
 def _recovery(coordinator: Coordinator, cluster: ClusterRecord) -> Iterator[Sample]:
     if not cluster.bootstrapped:
         return
-    settings, snapshots = cluster.cluster.etcd_snapshots, coordinator.records.snapshots()
+    settings, snapshots = cluster.cluster.etcd_snapshots, listed(coordinator.directory, coordinator.records)
     yield catalog.SNAPSHOT, max((each.created for each in snapshots if each.verified), default=0.0), ()
     yield catalog.SNAPSHOT_INTERVAL, settings.interval_hours * 3600, ()
     if settings.s3 is not None:

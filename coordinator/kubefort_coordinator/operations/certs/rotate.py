@@ -27,14 +27,13 @@ from kubefort_coordinator.operations.certs.rotate_hosts import (
 )
 from kubefort_coordinator.operations.certs.rotate_workloads import (
     AwaitTokens,
-    DropOldCAs,
     PublishCABundle,
-    ReencryptSecrets,
     RenewTokens,
     RestartPods,
 )
 from kubefort_coordinator.operations.ha.force_sync import require_current_keys
 from kubefort_coordinator.phases.objects import ApplyObjects
+from kubefort_coordinator.phases.old_keys import DropOldCAs, ReencryptSecrets
 from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
 from kubefort_coordinator.state.records import Rotation
 

@@ -5,21 +5,17 @@ from __future__ import annotations
 import base64
 import hashlib
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import ClassVar
 
-from kubefort.model.document import Object
-
-from kubefort_coordinator.clients.kubernetes.client import ApiError, KubernetesClient
 from kubefort_coordinator.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.phases.old_keys import patch_secret
 
 MAX_CONCURRENT = 5
 """The maximum number of workloads that restart concurrently."""
 
 TOKENS = "type=kubernetes.io/service-account-token"
-REQUEST_HEADER = "requestheader-client-ca-file"
-CLIENT = "client-ca-file"
 
 
 @dataclass(frozen=True)
@@ -99,7 +95,7 @@ class RenewTokens(Phase):
             metadata = secret["metadata"]
             if (metadata.get("annotations") or {}).get(KEYS) != stamp:
                 patch = {"metadata": {"annotations": {KEYS: stamp}}, "data": {"token": None}}
-                await _patch_secret(kubernetes, metadata, patch)
+                await patch_secret(kubernetes, metadata, patch)
                 waits.append(metadata)
             elif not (secret.get("data") or {}).get("token"):
                 waits.append(metadata)
@@ -128,51 +124,3 @@ class AwaitTokens(Phase):
             if wait_s <= 0
             else Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0))
         )
-
-
-@dataclass(frozen=True)
-class ReencryptSecrets(Phase):
-    """Rewrite every Secret, which encrypts it with the current key."""
-
-    name: ClassVar[str] = "reencrypt-secrets"
-    deadline: ClassVar[float] = 14400.0
-
-    @property
-    def title(self) -> str:
-        return "Re-encrypt all Secrets with the new key"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        kubernetes = coordinator.kubernetes()
-        for secret in await kubernetes.list("Secret"):
-            await _patch_secret(kubernetes, secret["metadata"], {})
-        return DONE
-
-
-async def _patch_secret(kubernetes: KubernetesClient, metadata: Object, patch: Object) -> None:
-    """Patch a Secret, unless it has been deleted in the meantime."""
-    try:
-        await kubernetes.patch("Secret", metadata["name"], patch, metadata["namespace"])
-    except ApiError as error:
-        if error.code != 404:
-            raise
-
-
-@dataclass(frozen=True)
-class DropOldCAs(Phase):
-    """Make aggregated API servers trust only the new CAs. kube-apiserver only ever adds CAs to this ConfigMap."""
-
-    name: ClassVar[str] = "drop-old-cas"
-
-    @property
-    def title(self) -> str:
-        return "Remove the old CAs from extension-apiserver-authentication"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        fields: tuple[tuple[str, Literal["kubernetes", "front-proxy"]], ...] = (
-            (CLIENT, "kubernetes"),
-            (REQUEST_HEADER, "front-proxy"),
-        )
-        data = {field: coordinator.credentials.ca(name).certificate for field, name in fields}
-        name, namespace = "extension-apiserver-authentication", "kube-system"
-        await coordinator.kubernetes().patch("ConfigMap", name, {"data": data}, namespace)
-        return DONE

@@ -29,6 +29,7 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
             f"{host.name} has no etcd member: it is not a control-plane host of this cluster",
             "run `kfctl nodes` to list the hosts",
         )
+    coordinator.hosts.require_unpaused(host.name)
     others = etcd_repair.reported(coordinator)
     own = others.pop(host.name, None)
     if not others:

@@ -4,24 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RestoreArguments
 
-from kubefort_coordinator.cluster import replication
-from kubefort_coordinator.cluster.snapshots import restore_tool
+from kubefort_coordinator.clients.etcd.snapshot_contents import ca_digests
+from kubefort_coordinator.cluster import replication, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.etcd.restore_phases import RequireLostQuorum, RestoreEtcd, StopControlPlanes
+from kubefort_coordinator.operations.etcd.restore_phases import (
+    ReportOldNodes,
+    RequireLostQuorum,
+    RestoreEtcd,
+    SaveCurrentData,
+    StopControlPlanes,
+    TryRestore,
+)
 from kubefort_coordinator.operations.ha.store import alone
 from kubefort_coordinator.operations.ha.store_phases import DeleteOldState, LeaveEtcd
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.old_keys import DropOldCAs, ReencryptSecrets
+from kubefort_coordinator.phases.snapshots import CopySnapshots
+from kubefort_coordinator.state.records import SnapshotRecord
+from kubefort_coordinator.state.retention import next_name
+from kubefort_coordinator.util.text import format_names
 
 LIVENESS_TIMEOUT_S = 60.0
 """An agent reports every 10 s, and the connection of a dead host is closed within 15 s."""
@@ -79,8 +92,25 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
         *((StartNodes(hosts=others),) if others else ()),
         ApplyAddons(),
         RegisterNodes(hosts=arguments.hosts),
+        *(_after_snapshot(coordinator) if arguments.snapshot else ()),
+        *((CopySnapshots(),) if arguments.discard else ()),
     )
-    return (*(() if arguments.discard else (RequireLostQuorum(hosts=arguments.hosts),)), *alone(coordinator, *work))
+    return (
+        TryRestore(first, arguments.snapshot, (first, *others)),
+        SaveCurrentData() if arguments.discard else RequireLostQuorum(hosts=arguments.hosts),
+        *alone(coordinator, *work),
+    )
+
+
+def _after_snapshot(coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases that repeat what may have happened after the snapshot: a restore must not undo a rotation."""
+    record = coordinator.records.require_cluster()
+    rotated = {*record.key_versions, *(record.rotation.keys if record.rotation else ())}
+    return (
+        ReportOldNodes(),
+        *((DropOldCAs(),) if rotated & {"kubernetes", "front-proxy"} else ()),
+        *((ReencryptSecrets(),) if "encryption" in rotated else ()),
+    )
 
 
 def _control_planes(arguments: RestoreArguments, coordinator: Coordinator) -> list[str]:
@@ -91,7 +121,7 @@ def _control_planes(arguments: RestoreArguments, coordinator: Coordinator) -> li
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if there is no usable data to restore, or no host to restore it on."""
     coordinator.records.require_stacked_etcd()
-    restore_tool(coordinator)
+    snapshots.restore_tool(coordinator)
     if arguments.host not in _control_planes(arguments, coordinator):
         raise InvalidInput(
             f"{arguments.host} is not one of the control-plane hosts in this restore",
@@ -102,13 +132,31 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
         raise Refused(
             f"the agent on {', '.join(offline)} is not connected", "run `kfctl doctor`, or restore without these hosts"
         )
-    if not arguments.snapshot:
-        if coordinator.records.require_host(arguments.host).etcd is None:
-            raise Refused(f"{arguments.host} has no etcd member", "specify a snapshot from `kfctl etcd snapshot list`")
-    elif not coordinator.records.require_snapshot(arguments.snapshot).verified:
+    coordinator.hosts.require_unpaused(*_control_planes(arguments, coordinator))
+    if arguments.snapshot:  # only the host knows whether it has data of its own; see TryRestore
+        _check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+
+
+def _check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
+    if not snapshots.path(coordinator, snapshot).exists():
         raise Refused(
-            f"snapshot {arguments.snapshot} has not passed verification",
-            f"run `kfctl etcd snapshot verify {arguments.snapshot}`, or choose another from `kfctl etcd snapshot list`",
+            f"the file of snapshot {snapshot.name} is not on the coordinator's host", snapshots.how_to_recover(snapshot)
+        )
+    if not snapshot.verified:
+        raise Refused(
+            f"snapshot {snapshot.name} has not passed verification",
+            f"run `kfctl etcd snapshot verify {snapshot.name}`, or choose another from `kfctl etcd snapshot list`",
+        )
+    record = coordinator.records.require_cluster()
+    if record.cluster.component("kube-apiserver").flag("encryption-provider-config"):  # the operator's own keys
+        return
+    encrypts = record.cluster.encryption_at_rest
+    known = coordinator.pki.encryption_key_names(versions(record, "encryption")) if encrypts else set()
+    if missing := [name for name in snapshot.encryption_keys if name not in known]:
+        raise Refused(
+            f"cannot restore {snapshot.name}: its Secrets need the encryption key {format_names(missing)}, and this "
+            f"coordinator has {format_names(sorted(known)) if known else 'none'}",
+            "restore the newest coordinator backup of the snapshot's cluster, or choose another snapshot",
         )
 
 
@@ -120,28 +168,39 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
         names = ", ".join(host.name for host in offline)
         found.append(f"keep {names} powered off until the restore finishes, to prevent a split-brain cluster")
     if arguments.snapshot:
-        record, cluster = (
-            coordinator.records.require_snapshot(arguments.snapshot),
-            coordinator.records.require_cluster(),
-        )
-        version = cluster.cluster.kubernetes_version
-        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.created))
-        found.append(f"all changes made after {taken} will be lost")
-        if record.kubernetes_version != version:
-            found.append(f"the snapshot is from Kubernetes {record.kubernetes_version}, but the hosts run {version}")
-        if not record.encryption:
-            found.append(
-                "if the snapshot is from another cluster that encrypts Secrets, as new clusters do, they will be "
-                "unreadable; restore that cluster's coordinator backup instead"
-            )
-        elif cluster.cluster.encryption_at_rest and record.encryption not in versions(cluster, "encryption"):
-            found.append("Secrets in the snapshot will be unreadable: their encryption key has since been rotated")
+        found += _changes_since(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+    elif coordinator.records.require_host(arguments.host).etcd is None:
+        found.append(f"the etcd member on {arguments.host} was stopped earlier; changes made since then will be lost")
     return tuple(found)
 
 
+def _changes_since(snapshot: SnapshotRecord, coordinator: Coordinator) -> Iterator[str]:
+    record = coordinator.records.require_cluster()
+    version, taken = record.cluster.kubernetes_version, time.gmtime(snapshot.created)
+    yield f"all changes made after {time.strftime('%Y-%m-%d %H:%M:%S UTC', taken)} will be lost"
+    if snapshot.kubernetes_version != version:
+        found = f"Kubernetes {snapshot.kubernetes_version}" if snapshot.kubernetes_version else "an unknown version"
+        yield f"the snapshot is from {found}, but the hosts run {version}"
+    current = ca_digests(coordinator.credentials.ca("kubernetes").certificate.encode())
+    if snapshot.cas and not {*snapshot.cas} & {*current}:
+        yield "the snapshot has a different cluster CA: it is from another cluster, or from before a CA rotation"
+    if "service-account" in record.key_versions:
+        yield "if the service account key was rotated after the snapshot, recreate your service account token Secrets"
+    if record.cluster.all_addons:
+        yield "add-ons return to their state in the snapshot; run `kfctl apply -f cluster.yaml` afterwards"
+
+
 def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
-    token = time.strftime("restored-%Y%m%dT%H%M%SZ", time.gmtime(coordinator.clock()))
+    token = next_name("restored", (coordinator.records.require_cluster().etcd_token,), coordinator.clock())
     coordinator.publisher.update_cluster(etcd_token=token)
+
+
+def ended(coordinator: Coordinator) -> None:
+    """Have the host delete its decrypted snapshot, and let a resumed restore judge the quorum afresh."""
+    for host in coordinator.records.control_plane_hosts():
+        coordinator.publisher.update_host(host.name, trial_restore=None)
+    if (record := coordinator.records.cluster()) is not None:
+        coordinator.timers.reset("etcd-unreachable", record.etcd_token)
 
 
 KIND = Kind(
@@ -154,6 +213,7 @@ KIND = Kind(
     resolve=resolve,
     check=check,
     begin=begin,
-    rechecks=(LeaveEtcd.name,),
+    rechecks=(TryRestore.name, RequireLostQuorum.name, LeaveEtcd.name),
+    ended=ended,
     warnings=warnings,
 )

@@ -6,20 +6,102 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import msgspec
-from kubefort.errors import Refused, Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint, split_endpoint
-from kubefort.model.spec import EtcdMembership, EtcdRestore
+from kubefort.model import reasons
+from kubefort.model.spec import EtcdMembership, EtcdRestore, TrialRestore
 
+from kubefort_coordinator.cluster import etcd_repair, snapshots
 from kubefort_coordinator.cluster.etcd_members import peer_url
 from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.phases.restart import now
+from kubefort_coordinator.state.retention import BEFORE_RESTORE
+from kubefort_coordinator.util.text import format_names
 
 UNREACHABLE_S = 20.0
 """How long etcd must be unreachable before quorum counts as lost: longer than an election or a member restart."""
+
+
+def _is_replaced(coordinator: Coordinator) -> bool:
+    """Return whether a host has already been told to start the restored cluster."""
+    record = coordinator.records.require_cluster()
+    members = (host.etcd for host in coordinator.hosts.control_planes("etcd") if host.etcd)
+    return record.restored == record.etcd_token or any(each.token == record.etcd_token for each in members)
+
+
+@dataclass(frozen=True)
+class TryRestore(Phase):
+    """Have the host download and test-restore `snapshot`, or its own data if that is "". Nothing stops meanwhile.
+
+    `hosts` are the control-plane hosts in the restore. All of them must be able to follow it.
+    """
+
+    snapshot: str = ""
+    hosts: tuple[str, ...] = ()
+    name: ClassVar[str] = "try-restore"
+    deadline: ClassVar[float] = 1800.0
+
+    @property
+    def title(self) -> str:
+        if self.snapshot:
+            return f"Copy snapshot {self.snapshot} to {self.host} and test the restore"
+        return f"Test the restore of the etcd data on {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        token = coordinator.records.require_cluster().etcd_token
+        if _is_replaced(coordinator):
+            return DONE
+        coordinator.hosts.require_unpaused(*self.hosts)
+        _require_connected(coordinator, self.hosts)
+        if blocker := next(filter(None, map(coordinator.fencing.blocker, self.hosts)), ""):
+            return Wait(blocker)
+        source = coordinator.records.require_snapshot(self.snapshot).data if self.snapshot else None
+        with coordinator.publisher.transaction():
+            coordinator.publisher.update_host(self.host, trial_restore=TrialRestore(token, source))
+            coordinator.publisher.advance_stage(self.host, "etcd")
+        status = coordinator.sessions.session(self.host).status
+        if status is not None and status.observed_generation == coordinator.publisher.generation(self.host):
+            if status.trial_restore == token:
+                return DONE
+            for failure in status.pending_with(reasons.TRIAL_RESTORE_FAILED):
+                raise KubefortError(
+                    f"cannot restore etcd on {self.host}, so nothing was stopped: {failure.message}",
+                    "fix the cause and re-run the command, or restore from another snapshot or host",
+                )
+        return Wait(not_converged(coordinator, self.host) or f"{self.host} to test the restore", POLL_INTERVAL_S)
+
+
+def _require_connected(coordinator: Coordinator, hosts: tuple[str, ...]) -> None:
+    """Raise Refused if a host has disconnected: a rack may fail host by host, and the restore would hang."""
+    disconnected = [name for name in hosts if coordinator.sessions.session(name).connections <= 0]
+    if disconnected:
+        raise Refused(
+            f"{', '.join(disconnected)} disconnected after the restore started; nothing was stopped",
+            "re-run `kfctl etcd restore` to continue with the remaining hosts",
+        )
+
+
+@dataclass(frozen=True)
+class SaveCurrentData(Phase):
+    """Save a snapshot of the data that the restore discards. etcd may be broken, so a failure only warns."""
+
+    name: ClassVar[str] = "save-current-data"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return "Save a snapshot of the current data"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        try:
+            record = await snapshots.create(coordinator, series=BEFORE_RESTORE)
+        except KubefortError as error:
+            return Done(f"the current data is kept only in /var/lib/etcd/member.before-*: {error.message}")
+        return Done(f"to undo this restore, run `kfctl etcd restore {record.name} --discard-current-data`")
 
 
 @dataclass(frozen=True)
@@ -35,7 +117,7 @@ class RequireLostQuorum(Phase):
         return "Verify that etcd has lost quorum"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if not coordinator.hosts.control_planes("etcd"):
+        if _is_replaced(coordinator) or not coordinator.hosts.control_planes("etcd"):
             return DONE
         token = coordinator.records.require_cluster().etcd_token
         try:
@@ -44,7 +126,7 @@ class RequireLostQuorum(Phase):
         except Unavailable as error:
             healthy = [host.name for host in coordinator.hosts.control_planes() if _serves(coordinator, host.name)]
             if coordinator.timers.elapsed("etcd-unreachable", token, active=not healthy) >= UNREACHABLE_S:
-                self._require_hosts(coordinator)
+                _require_connected(coordinator, self.hosts)
                 return DONE
             why = f"the API server is still healthy on {', '.join(healthy)}" if healthy else error.message
             return Wait(f"etcd to respond, or to stay unreachable for {UNREACHABLE_S:.0f} s ({why})", 1.0)
@@ -52,15 +134,6 @@ class RequireLostQuorum(Phase):
             f"etcd still has quorum ({len(members)} members): a restore would discard its current data",
             "run `kfctl doctor` to diagnose the problem, or pass --discard-current-data to restore anyway",
         )
-
-    def _require_hosts(self, coordinator: Coordinator) -> None:
-        """Raise Refused if a host has disconnected: a rack may fail host by host, and the restore would hang."""
-        disconnected = [name for name in self.hosts if coordinator.sessions.session(name).connections <= 0]
-        if disconnected:
-            raise Refused(
-                f"{', '.join(disconnected)} disconnected after the restore started; nothing was stopped",
-                "re-run `kfctl etcd restore` to continue with the remaining hosts",
-            )
 
 
 def _serves(coordinator: Coordinator, name: str) -> bool:
@@ -78,7 +151,7 @@ class StopControlPlanes(Phase):
     """
 
     hosts: tuple[str, ...] = ()
-    name: ClassVar[str] = "stop-control-planes"
+    name: ClassVar[str] = etcd_repair.STOP_PHASE
 
     @property
     def title(self) -> str:
@@ -92,7 +165,20 @@ class StopControlPlanes(Phase):
                 if host.etcd is not None and host.etcd.token != record.etcd_token:
                     coordinator.publisher.update_host(host.name, etcd=None)
         stopped = [name for name in self.hosts if coordinator.records.require_host(name).etcd is None]
-        return wait_for_all([not_converged(coordinator, name) for name in stopped], POLL_INTERVAL_S)
+        return wait_for_all([_not_stopped(coordinator, name) for name in stopped], POLL_INTERVAL_S)
+
+
+def _not_stopped(coordinator: Coordinator, name: str) -> str:
+    """Return what to wait for until a host has removed its control plane, or "".
+
+    An agent removes before it applies, and what it reports until then names no resource. So a resource that keeps
+    failing, such as a snapshot copy on a full disk, does not hold up the restore with etcd stopped.
+    """
+    wait, status = not_converged(coordinator, name), coordinator.sessions.session(name).status
+    if status is None or status.observed_generation != coordinator.publisher.generation(name):
+        return wait
+    removed = status.pending and all(each.resource and each.reason != reasons.UNWANTED for each in status.pending)
+    return "" if removed else wait
 
 
 @dataclass(frozen=True)
@@ -110,9 +196,8 @@ class RestoreEtcd(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record, host = coordinator.records.require_cluster(), coordinator.records.require_host(self.host)
         if host.etcd is None:
-            source = coordinator.records.require_snapshot(self.snapshot).data if self.snapshot else None
             members = ((host.name, peer_url(host)),)
-            membership = EtcdMembership(members, "new", record.etcd_token, EtcdRestore(source))
+            membership = EtcdMembership(members, "new", record.etcd_token, self._source(coordinator))
             with coordinator.publisher.transaction():
                 self._move_endpoint(coordinator)
                 coordinator.publisher.update_host(host.name, etcd=membership)
@@ -121,19 +206,33 @@ class RestoreEtcd(Phase):
         async with coordinator.etcd(host) as etcd:
             try:
                 await etcd.members()
+                revision = await etcd.revision()
             except Unavailable as error:
                 return Wait(
                     not_converged(coordinator, host.name) or f"etcd on {host.name} ({error.message})", POLL_INTERVAL_S
                 )
         if record.restored != record.etcd_token:
             with coordinator.publisher.transaction():
-                coordinator.publisher.update_host(host.name, etcd=msgspec.structs.replace(host.etcd, restore=None))
-                coordinator.publisher.update_cluster(restored=record.etcd_token, first=host.name, revision=0)
+                coordinator.publisher.update_host(
+                    host.name, etcd=msgspec.structs.replace(host.etcd, restore=None), trial_restore=None
+                )
+                coordinator.publisher.update_cluster(restored=record.etcd_token, first=host.name, revision=revision)
                 for each in coordinator.records.hosts():  # a kubelet registers its node only when it starts
                     coordinator.publisher.update_host(
                         each.name, restarts={**each.restarts, "kubelet": now(coordinator)}
                     )
         return DONE
+
+    def _source(self, coordinator: Coordinator) -> EtcdRestore:
+        """Return the source. Earlier restores have raised the revision far above that of an older snapshot."""
+        if not self.snapshot:
+            return EtcdRestore()
+        snapshot = coordinator.records.require_snapshot(self.snapshot)
+        known = (
+            coordinator.records.require_cluster().revision,
+            *(each.revision for each in coordinator.records.snapshots()),
+        )
+        return EtcdRestore(snapshot.data, max(known) - snapshot.revision)
 
     def _move_endpoint(self, coordinator: Coordinator) -> None:
         """Point the API endpoint at this host if it is the address of a disconnected control-plane host."""
@@ -146,3 +245,28 @@ class RestoreEtcd(Phase):
             cluster = msgspec.structs.replace(record.cluster, endpoint="")
             here = endpoint(cluster, node_of(cluster, host))
             coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=here))
+
+
+@dataclass(frozen=True)
+class ReportOldNodes(Phase):
+    """Name the Node objects that the restore put back into an earlier state. They may not be Kubefort's to change."""
+
+    name: ClassVar[str] = "report-old-nodes"
+
+    @property
+    def title(self) -> str:
+        return "Compare the restored nodes with the hosts"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        removed, cordoned = list[str](), list[str]()
+        async for page in coordinator.kubernetes().pages("Node"):
+            for node in page:
+                if coordinator.records.host(name := node["metadata"]["name"]) is None:
+                    removed.append(name)
+                elif (node.get("spec") or {}).get("unschedulable"):
+                    cordoned.append(name)
+        found = (
+            (removed, "are not hosts of this cluster; delete each with `kubectl delete node NAME`"),
+            (cordoned, "are cordoned in the restored data; run `kubectl uncordon NAME` unless that is intended"),
+        )
+        return Done("\n".join(f"the nodes {format_names(names)} {what}" for names, what in found if names))

@@ -13,32 +13,44 @@ from kubefort.model.etcd_operation import (
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.snapshots import (
     DeleteSnapshot,
     FetchSnapshot,
+    ImportSnapshot,
     SaveSnapshot,
     VerifySnapshot,
     replication_phases,
 )
+from kubefort_coordinator.state import retention
 
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
     """Raise Refused or InvalidInput if there is no cluster, no tool to verify a snapshot, or the name is invalid."""
     coordinator.records.require_bootstrapped_cluster()
     snapshots.restore_tool(coordinator)
-    if arguments.name:
+    if arguments.name and arguments.file:  # the name may be that of the same snapshot
+        snapshots.check_syntax(arguments.name)
+    elif arguments.name:
         snapshots.check_name(arguments.name, coordinator)
+
+
+def _phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    series = retention.SCHEDULED if arguments.scheduled else retention.MANUAL
+    first = (
+        ImportSnapshot(snapshot=arguments.name, file=arguments.file)
+        if arguments.file
+        else SaveSnapshot(snapshot=arguments.name, series=series)
+    )
+    return (first, *replication_phases(coordinator))
 
 
 SAVE = Kind(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
-    title=lambda arguments: f"Save etcd snapshot {arguments.name}".strip(),
+    title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
     hosts=lambda arguments: (),
-    phases=lambda arguments, coordinator: (
-        SaveSnapshot(snapshot=arguments.name, file=arguments.file),
-        *replication_phases(coordinator),
-    ),
+    phases=_phases,
     check=check,
 )
 

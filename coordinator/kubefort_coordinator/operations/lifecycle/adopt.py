@@ -29,7 +29,11 @@ def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
         KeepKubeletSettings(hosts=hosts, common=arguments.kubelet),
         Preflight(hosts=hosts),
         CompareHosts(hosts=hosts),
-        *((SaveSnapshot(), *map(TakeOver, hosts), CompleteBootstrap()) if arguments.proceed else ()),
+        *(
+            (SaveSnapshot(snapshot="before-adoption"), *map(TakeOver, hosts), CompleteBootstrap())
+            if arguments.proceed
+            else ()
+        ),
     )
 
 

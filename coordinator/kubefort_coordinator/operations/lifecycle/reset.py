@@ -8,9 +8,10 @@ from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import ResetArguments
+from kubefort.system.paths import SNAPSHOTS
 
 from kubefort_coordinator.clients.etcd.quorum import fault_tolerance_warning, quorum
-from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster import snapshots, vip
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.engine.operation import Kind
@@ -27,6 +28,7 @@ from kubefort_coordinator.operations.lifecycle.reset_phases import (
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer
 from kubefort_coordinator.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.util.text import format_names
 
 ROLLOUTS = (
     *("upgrade", "upgrade-component", "self-upgrade", "convert", "restart", "configure", "load-balancer"),
@@ -73,6 +75,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
         _check_last(host, coordinator, force=arguments.force)
     if not arguments.force:
         _check_etcd(host, coordinator)
+        _check_snapshots(host, coordinator)
     record = coordinator.records.cluster()
     others = any(each.name != host.name for each in coordinator.hosts.members())
     if record is None or arguments.force or not others or not record.cluster.endpoint:
@@ -93,6 +96,14 @@ def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
         return
     raise Refused(fault_tolerance_warning(host.name, len(rest), len(rest)), FORCE.format(host.name))
+
+
+def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
+    if names := snapshots.only_on(coordinator, host):
+        raise Refused(
+            f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",
+            f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`, or pass --force to delete them",
+        )
 
 
 def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator) -> None:

@@ -22,6 +22,7 @@ from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
     AddEndpointSANs,
+    CheckEndpoint,
     StartBalancers,
     StopOldBalancers,
     UseLoadBalancer,
@@ -30,6 +31,7 @@ from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
 )
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import HandOverVirtualIP
+from kubefort_coordinator.util.text import format_names
 
 
 def resolve(arguments: LoadBalancerArguments, coordinator: Coordinator) -> LoadBalancerArguments:
@@ -42,6 +44,7 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
     return (
         AddEndpointSANs(arguments=arguments),
         *_balancers(arguments, coordinator),
+        *((CheckEndpoint(arguments=arguments),) if arguments.to == "external" else ()),
         UseLoadBalancer(arguments=arguments),
         ApplyObjects(),
         ApplyAddons(),
@@ -100,6 +103,15 @@ def begin(_: LoadBalancerArguments, coordinator: Coordinator) -> None:
         coordinator.publisher.update_host(host.name, balancer=kept, run_modes=modes)
 
 
+def warnings(_: LoadBalancerArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name the hosts that cannot switch. The operation does not wait for a disconnected worker."""
+    away = [
+        host.name for host in coordinator.hosts.members() if not coordinator.sessions.session(host.name).connections
+    ]
+    why = "the agent is not connected; the node keeps the old API endpoint, which may stop working, until it is"
+    return (f"{format_names(away)}: {why}",) if away else ()
+
+
 KIND = Kind(
     name="load-balancer",
     arguments=LoadBalancerArguments,
@@ -109,5 +121,6 @@ KIND = Kind(
     resolve=resolve,
     check=check,
     begin=begin,
+    warnings=warnings,
     ended=vip.clear_preferences,
 )

@@ -87,16 +87,37 @@ async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outco
     )
 
 
-async def _check_san(context: ssl.SSLContext, address: str, name: str) -> str:
+async def _check_san(context: ssl.SSLContext, address: str, name: str, port: int = API_PORT) -> str:
     """Return "" if the API server at `address` serves a certificate for `name`, otherwise what to wait for."""
     try:
-        _, writer = await within(5.0, asyncio.open_connection(address, API_PORT, ssl=context, server_hostname=name))
+        _, writer = await within(5.0, asyncio.open_connection(address, port, ssl=context, server_hostname=name))
     except ssl.SSLCertVerificationError:
         return f"the API server at {address} to serve a certificate for {name}"
     except (OSError, TimeoutError) as error:
         raise Unavailable(f"cannot connect to the API server at {address}: {describe(error)}") from error
     writer.transport.abort()
     return ""
+
+
+@dataclass(frozen=True)
+class CheckEndpoint(Phase):
+    """Wait until the operator's load balancer leads to this cluster, because every node switches to it at once."""
+
+    arguments: LoadBalancerArguments = UNCHANGED
+    name: ClassVar[str] = "check-endpoint"
+    deadline: ClassVar[float] = 120.0
+    timeout_hint: ClassVar[str] = (
+        "no node was switched; make the load balancer forward TCP to the API servers, then re-run the command"
+    )
+
+    @property
+    def title(self) -> str:
+        return f"Check that {self.arguments.endpoint} reaches the API servers"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        address, port = split_endpoint(self.arguments.endpoint)
+        context = tls.client_context(coordinator.credentials.ca("kubernetes").certificate)
+        return wait_for_all([await _check_san(context, address, address, port)], POLL_INTERVAL_S)
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
+from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import ROLLED_OUT, Cluster, HostKubelet
 from kubefort.model.operation import ConfigureArguments, LabelArguments
@@ -168,6 +169,18 @@ def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
         )
 
 
+def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Warn about deletions. Only the operator knows what replaces kube-proxy or CoreDNS, and whether it works."""
+    old = coordinator.records.require_cluster().cluster
+    new = with_fields(old, arguments.fields)
+    modes = {"kube-proxy": (proxy_mode(old), proxy_mode(new)), "CoreDNS": (old.dns, new.dns)}
+    return tuple(
+        f"{name} is deleted before any add-on is installed; install its replacement with an earlier `kfctl apply`"
+        for name, (before, after) in modes.items()
+        if before != after == "none"
+    )
+
+
 def title(arguments: ConfigureArguments) -> str:
     what = [
         *dict.fromkeys(
@@ -189,5 +202,6 @@ KIND = Kind(
     resolve=resolve,
     check=check,
     begin=begin,
+    warnings=warnings,
     ended=change.ended,
 )

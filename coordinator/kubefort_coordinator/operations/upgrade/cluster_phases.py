@@ -23,6 +23,7 @@ from kubefort_coordinator.operations.upgrade.compatibility import check_compatib
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import require_usable
 from kubefort_coordinator.state.records import HealthBaseline, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.state.records.changes import HostChanges
+from kubefort_coordinator.state.retention import BEFORE_UPGRADE
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
@@ -129,8 +130,8 @@ class SnapshotEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         plan = plan_of(coordinator)
-        if all(record.name != plan.snapshot for record in coordinator.records.snapshots()):
-            record = await snapshots.create(coordinator, f"before-{plan.new}-{coordinator.clock():.0f}")
+        if all(record.name != plan.snapshot for record in snapshots.usable(coordinator)):
+            record = await snapshots.create(coordinator, series=BEFORE_UPGRADE)
             coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
         return DONE
 

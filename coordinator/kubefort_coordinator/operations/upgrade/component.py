@@ -26,6 +26,7 @@ from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifac
 from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.phases.snapshots import SaveSnapshot, replication_phases
+from kubefort_coordinator.state.retention import BEFORE_UPGRADE
 from kubefort_coordinator.util.text import format_names
 
 
@@ -49,7 +50,11 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
         CheckCluster(),
         *((TryArtifacts("", version, component, arguments.ignored_checks),) if is_override(component, version) else ()),
         *(
-            (SaveSnapshot(), *replication_phases(coordinator), *before_etcd(*_etcd(arguments, coordinator)))
+            (
+                SaveSnapshot(series=BEFORE_UPGRADE),
+                *replication_phases(coordinator),
+                *before_etcd(*_etcd(arguments, coordinator)),
+            )
             if component == "etcd"
             else ()
         ),

@@ -11,10 +11,13 @@ from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import UpgradeArguments
+from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import minor_of
 
+from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import version_of
+from kubefort_coordinator.desired.load_balancers import require_image
+from kubefort_coordinator.desired.render import run_modes, version_of
 from kubefort_coordinator.desired.version_overrides import etcd_version
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.upgrade import plan as rollout
@@ -98,7 +101,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
             f"{', '.join(ahead)} cannot stay at {upgrade.new}: a kubelet must not be newer than the API server",
             "bring the host back online, or remove it with `kfctl reset HOST --force`",
         )
-    coordinator.bundles.artifacts(upgrade.old)
+    _require_runnable(coordinator, upgrade.old)
     old, new = (etcd_version(coordinator.bundles, each, record.overrides) for each in (upgrade.old, upgrade.new))
     versions = {
         coordinator.publisher.spec(host.name).running.cluster.kubernetes_version
@@ -110,6 +113,16 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
             f"cannot roll back: all etcd members were upgraded to {new}, and etcd {old} cannot read their data",
             f"run {restore} to restore the data from before the upgrade; this does not change the version",
         )
+
+
+def _require_runnable(coordinator: Coordinator, version: str) -> None:
+    """Raise Refused or InvalidInput if `version` cannot run with the settings, which may be newer than the upgrade."""
+    cluster = in_version(coordinator.records.require_cluster().cluster, version)
+    modes = [run_modes(cluster, host) for host in coordinator.hosts.members()]
+    units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
+    coordinator.bundles.require_binaries(version, units)
+    require_image(cluster, coordinator.bundles.artifacts(version))
+    require_known_flags(cluster, coordinator.bundles)
 
 
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:

@@ -6,7 +6,16 @@ from typing import Literal, TypedDict
 
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint
 from kubefort.model.keys import Key, KeyStep
-from kubefort.model.spec import Artifact, EtcdMembership, SelfUpgradeSpec, SmokeTestSpec, Stage, VipAuthMode, VipKey
+from kubefort.model.spec import (
+    Artifact,
+    EtcdMembership,
+    SelfUpgradeSpec,
+    SmokeTestSpec,
+    Stage,
+    TrialRestore,
+    VipAuthMode,
+    VipKey,
+)
 from kubefort.model.status import Facts
 
 from kubefort_coordinator.state.records.documents import (
@@ -88,6 +97,7 @@ class HostChanges(TypedDict, total=False):
     renew_before: float
     observed_generation: int
     snapshots: tuple[Artifact, ...]
+    trial_restore: TrialRestore | None
     self_upgrade: SelfUpgradeSpec | None
     self_upgrade_error: str
     reboot: RebootState

@@ -18,6 +18,7 @@ from kubefort.model.spec import (
     SelfUpgradeSpec,
     SmokeTestSpec,
     Stage,
+    TrialRestore,
     UpgradeStep,
     VipAuthMode,
     VipKey,
@@ -263,6 +264,7 @@ class HostRecord(Document, frozen=True):
         key_step: The host's step in the current key rotation.
         observed_generation: The newest spec generation that the host has reported, and therefore has on disk.
         snapshots: The etcd snapshots that the host keeps.
+        trial_restore: See NodeSpec.
         self_upgrade: The self-upgrade in progress. `self_upgrade_error` says why the last one failed.
         overrides: See kubefort_coordinator.desired.version_overrides.
         restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
@@ -300,6 +302,7 @@ class HostRecord(Document, frozen=True):
     renew_before: float = 0.0
     observed_generation: int = 0
     snapshots: tuple[Artifact, ...] = ()
+    trial_restore: TrialRestore | None = None
     self_upgrade: SelfUpgradeSpec | None = None
     self_upgrade_error: str = ""
     reboot: RebootState = RebootState()
@@ -351,13 +354,17 @@ class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
     Attributes:
         sha256: The checksum of the compressed and encrypted file.
         data_size, data_sha256: The size in bytes and the checksum of the plain snapshot.
-        encryption: The version of the cluster's encryption key with which its Secrets are encrypted; 0 if unknown.
+        encryption_keys: PROVIDER:NAME of each key that encrypts one of its Secrets.
+        cas: The digests of the cluster CA certificates that it contains, or () if they are unknown.
+        imported: Whether it was added from a file or fetched from S3. It then stays until it is deleted.
     """
 
     sha256: str
     data_size: int
     data_sha256: str
-    encryption: int = 1
+    encryption_keys: tuple[str, ...] = ()
+    cas: tuple[str, ...] = ()
+    imported: bool = False
 
     @property
     def data(self) -> Artifact:

@@ -12,15 +12,17 @@ from kfctl.output.diagnosis import findings
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import OperationState, ResetArguments
 from kubefort.system import etcdutl, files
 from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.operations.lifecycle.reset_phases import ResetHost
 from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.state import retention
 from kubefort_coordinator.state.records import OperationRecord, OperatorRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
 
@@ -65,7 +67,7 @@ async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(
 
 async def test_named_and_added_snapshots_do_not_expire(running: Running, coordinator: Coordinator) -> None:
     named = await save(running, "before-migration")
-    added = await snapshots.add(coordinator, snapshots.path(coordinator, named))
+    added = await snapshots.add(coordinator, snapshots.path(coordinator, named), "added")
     automatic = [await save(running) for _ in range(3)]
     kept = {each.artifact for each in (named, added, *automatic[1:])}
     assert {each.artifact for each in coordinator.records.snapshots()} == kept
@@ -73,6 +75,58 @@ async def test_named_and_added_snapshots_do_not_expire(running: Running, coordin
     assert {*coordinator.publisher.spec("cp-2").snapshots} == kept
     with pytest.raises(InvalidInput):
         snapshots.check_name("etcd-20200101T000000Z", coordinator)
+
+
+async def test_each_series_expires_only_its_own_snapshots(running: Running, coordinator: Coordinator) -> None:
+    for _ in range(2):
+        await running.end((await running.start("etcd-snapshot", SnapshotArguments(scheduled=True))).id)
+    kept = coordinator.records.snapshots()
+    for series in (retention.BEFORE_UPGRADE, retention.BEFORE_RESTORE):
+        kept += [await snapshots.create(coordinator, series=series) for _ in range(3)][1:]
+    kept += [await save(running) for _ in range(4)][2:]
+    assert [retention.series_of(each.name) for each in kept[:2]] == [retention.SCHEDULED] * 2
+    assert coordinator.records.snapshots() == kept
+    assert {*coordinator.publisher.spec("cp-2").snapshots} == {each.artifact for each in kept}
+
+
+async def test_the_number_of_named_snapshots_is_limited(
+    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "MAX_NAMED", 2)
+    for name in ("a", "", "b"):
+        snapshots.check_name("c", coordinator)
+        await snapshots.create(coordinator, name)
+    with pytest.raises(Refused):
+        snapshots.check_name("c", coordinator)
+
+
+@pytest.mark.parametrize("name", ["etcd-20200101T000000Z", "etcd-20990101T000000Z"])
+async def test_an_import_keeps_its_name_and_neither_expires_nor_expires_others(
+    coordinator: Coordinator, tmp_path: Path, name: str
+) -> None:
+    file = shutil.copy(
+        snapshots.path(coordinator, await snapshots.create(coordinator, "a")), tmp_path / f"{name}.db.gz.age"
+    )
+    snapshots.delete(coordinator, "a")
+    added = await snapshots.add(coordinator, Path(file))
+    scheduled = [await snapshots.create(coordinator, series=retention.SCHEDULED) for _ in range(3)]
+    assert (added.name, {*coordinator.records.snapshots()}) == (name, {added, *scheduled[1:]})
+    assert snapshots.expired(coordinator, ["etcd-20190101T000000Z"], [added, scheduled[2]]) == set()
+
+
+async def test_only_a_lasting_snapshot_postpones_the_schedule(
+    running: Running, coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "FIRST_AFTER_S", 0.0)
+    await save(running)
+    assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments(file="/missing"))).id)).error
+    assert scheduler.snapshot_due(coordinator)
+    first = await snapshots.create(coordinator, series=retention.SCHEDULED)
+    assert not scheduler.snapshot_due(coordinator)
+    coordinator.clock = lambda: first.created - 86400
+    assert scheduler.snapshot_due(coordinator)
+    await snapshots.create(coordinator, series=retention.SCHEDULED)
+    assert not scheduler.snapshot_due(coordinator), "a clock that was set back causes only one snapshot"
 
 
 async def test_a_clock_that_was_set_back_does_not_expire_the_newest_snapshots(coordinator: Coordinator) -> None:
@@ -129,6 +183,19 @@ async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
     await ResetHost("cp-1").run(coordinator)
     assert coordinator.publisher.spec("cp-1").stage == "absent"
     assert files.sha256(own) == record.sha256
+
+
+async def test_a_reset_does_not_delete_the_only_copy_of_a_snapshot(running: Running, coordinator: Coordinator) -> None:
+    record, check = await save(running, "a"), KINDS["reset"].check
+    for name in ("cp-1", "cp-2"):
+        coordinator.publisher.update_host(name, snapshots=())
+    check(ResetArguments("cp-3"), coordinator)
+    snapshots.path(coordinator, record).unlink()
+    with pytest.raises(Refused):
+        check(ResetArguments("cp-3"), coordinator)
+    check(ResetArguments("cp-3", force=True), coordinator)
+    coordinator.publisher.update_host("cp-1", snapshots=(record.artifact,))
+    check(ResetArguments("cp-3"), coordinator)
 
 
 async def test_the_snapshots_of_an_ended_cluster_are_kept_with_their_key(

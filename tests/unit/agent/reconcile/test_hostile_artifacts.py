@@ -7,7 +7,15 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Refused
-from kubefort.model.spec import Artifact, EtcdMembership, EtcdRestore, SelfUpgradeSpec, SmokeTestSpec, Upgrade
+from kubefort.model.spec import (
+    Artifact,
+    EtcdMembership,
+    EtcdRestore,
+    SelfUpgradeSpec,
+    SmokeTestSpec,
+    TrialRestore,
+    Upgrade,
+)
 from kubefort.system import files
 from kubefort_agent.host import Host
 from kubefort_agent.reconcile.state import SpecFile
@@ -38,6 +46,7 @@ def places(artifact: Artifact) -> list[dict[str, Any]]:
         {"self_upgrade": SelfUpgradeSpec(1, "0.2.0~rc1", (artifact,), (), 60)},
         {"self_upgrade": SelfUpgradeSpec(1, "0.2.0~rc1", (), (artifact,), 60)},
         {"etcd": EtcdMembership((), "new", restore=EtcdRestore(artifact))},
+        {"trial_restore": TrialRestore("t", artifact)},
     ]
 
 

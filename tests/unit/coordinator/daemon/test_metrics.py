@@ -14,6 +14,7 @@ from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
+from kubefort.system import files
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.metrics import collect, hosts
 from kubefort_coordinator.main import setup
@@ -116,7 +117,9 @@ async def test_operations_snapshots_and_backup(coordinator: Coordinator) -> None
         OperationState("upgrade-4", "upgrade", "", "running", phases, 5),
     ):
         coordinator.records.put_operation(OperationRecord(state, {}, ("w-0001",)))
-    for created, verified in ((100, 101), (200, 0)):
+    for name in ("s100", "s200"):  # the file of s300 is gone
+        files.write(coordinator.directory / f"snapshots/{name}.db.gz.age", "")
+    for created, verified in ((100, 101), (200, 0), (300, 301)):
         coordinator.records.put_snapshot(
             SnapshotRecord(f"s{created}", created, verified, 1, 1, 1, "", sha256="", data_size=1, data_sha256="")
         )

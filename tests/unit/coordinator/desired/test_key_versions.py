@@ -82,6 +82,17 @@ def test_tokens_and_secrets_of_both_key_versions_are_accepted(pki: Pki) -> None:
     assert providers[1] == {"identity": {}}
 
 
+@pytest.mark.parametrize(
+    ("active", "names"), [((1,), "1"), ((1, 2), "12"), ((2,), "21"), ((2, 3), "231"), ((3, 2), "321"), ((3,), "321")]
+)
+def test_every_earlier_encryption_key_still_decrypts(pki: Pki, active: tuple[int, ...], names: str) -> None:
+    pki.ensure_key("encryption", 3, "ECDSA-P256")
+    providers = yaml.safe_load(pki.secret("encryption-config", active))["resources"][0]["providers"]
+    found = [key["name"] for key in providers[0]["secretbox"]["keys"]]
+    assert [name[:4] for name in found] == [f"key{each}" for each in names]
+    assert pki.encryption_key_names(active) == {f"secretbox:{name}" for name in found}
+
+
 def test_ensure_key_is_idempotent(pki: Pki) -> None:
     before = [pki.secret(name, (2, 1)) for names in SECRETS.values() for name in names]
     for key in SECRETS:

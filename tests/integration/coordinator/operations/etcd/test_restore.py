@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.errors import Unavailable
+from kubefort.errors import Refused, Unavailable
+from kubefort.model import reasons
 from kubefort.model.cluster import HostEntry
 from kubefort.model.etcd_operation import RebuildEtcdArguments, RestoreArguments, SnapshotArguments
-from kubefort.model.operation import OperationState
-from kubefort.model.spec import EtcdRestore
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.spec import EtcdRestore, NodeSpec
+from kubefort.model.status import NodeStatus, Pending
 from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.cluster import etcd_repair, snapshots
 from kubefort_coordinator.operations.etcd import restore as etcd_restore
 from kubefort_coordinator.operations.etcd import restore_phases
-from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.state.records import HostRecord, OperationRecord
+from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import FakeEtcd
 from tests.support.coordinator.running import Running
@@ -164,6 +171,7 @@ async def test_etcd_with_quorum_is_replaced_only_with_discard(running: Running) 
     assert "--discard-current-data" in state.hint
     assert running.world.coordinator.records.require_host("cp-2").etcd is not None
     assert (await perform(running, discard=True)).status == "succeeded"
+    assert running.world.host_named("cp-2").specs[-1].snapshots[-1].name.startswith("before-restore-")
 
 
 async def test_only_the_restoring_host_can_fetch_the_decrypted_data(running: Running) -> None:
@@ -205,3 +213,131 @@ async def test_only_control_plane_host_is_restored_onto_an_empty_disk(
     assert (state.status, state.error) == ("succeeded", "")
     assert coordinator.records.require_operation(answer.operation_id).state.status == "aborted"
     assert coordinator.records.require_host("cp-1").joined
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
+
+
+def was_stopped(running: Running) -> bool:
+    return any(spec.etcd is None for spec in running.world.host_named("cp-2").specs if spec.stage == "node")
+
+
+def waits_in(running: Running, id: str, phase: str) -> bool:
+    return any(each.name == phase and each.waiting_for for each in running.world.server.runner.state(id).phases)
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("file_name", ["good.db.gz.age", "renamed"])
+async def test_a_snapshot_whose_file_is_gone_is_restored_after_its_import(
+    running: Running, tmp_path: Path, file_name: str
+) -> None:
+    """A restored coordinator has the records of its snapshots, but not their files."""
+    await lose_majority(running)
+    coordinator, file = running.world.coordinator, tmp_path / file_name
+    shutil.move(snapshots.path(coordinator, coordinator.records.require_snapshot("good")), file)
+
+    def listed() -> list[tuple[str, bool]]:
+        overview = Control(coordinator, running.world.server.runner).overview()
+        return [(each.name, each.verified > 0) for each in overview.snapshots]
+
+    assert listed() == [("good", False)]
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl etcd snapshot add"):
+        await perform(running)
+    await snapshots.add(coordinator, file)
+    assert (listed(), was_stopped(running)) == ([("good", True)], False)
+    assert (await perform(running)).status == "succeeded"
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize("snapshot", ["good", ""])
+async def test_nothing_stops_until_the_host_has_tested_the_restore(running: Running, snapshot: str) -> None:
+    await lose_majority(running)
+    host, records = running.world.host_named("cp-2"), running.world.coordinator.records
+    host.fault = lambda spec, status: replace(status, trial_restore="")
+    begun = await running.start("etcd-restore", RestoreArguments(snapshot=snapshot))
+    await running.world.until(lambda: waits_in(running, begun.id, restore_phases.TryRestore.name))
+    running.world.server.runner.abort(begun.id)
+    assert records.require_host("cp-2").trial_restore is None, "the host deletes the decrypted snapshot"
+    failure = Pending("trial-restore", reasons.TRIAL_RESTORE_FAILED, "no space left on device")
+    host.fault = lambda spec, status: replace(status, trial_restore="", converged=False, pending=(failure,))
+    assert failure.message in (await perform(running, snapshot=snapshot)).error
+    assert not was_stopped(running)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_the_data_of_a_host_can_be_restored_after_an_abort(running: Running) -> None:
+    await lose_majority(running)
+    host, comparing = running.world.host_named("cp-2"), Pending("", reasons.COMPARING, "comparing")
+
+    def slow(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+        return status if spec.etcd else replace(status, converged=False, pending=(comparing,))
+
+    host.fault = slow
+    begun = await running.start("etcd-restore", RestoreArguments(snapshot="good"))
+    await running.world.until(lambda: waits_in(running, begun.id, etcd_repair.STOP_PHASE))
+    running.world.server.runner.abort(begun.id)
+    full = Pending("snapshot good", reasons.RECONCILE_FAILED, "the disk is full")
+    host.fault = lambda spec, status: status if spec.etcd else replace(status, converged=False, pending=(full,))
+    state = await perform(running, snapshot="", host="cp-2")
+    assert (state.status, state.error) == ("succeeded", "")
+    assert EtcdRestore() in [spec.etcd.restore for spec in host.specs if spec.etcd]
+
+
+async def test_a_member_that_an_aborted_restore_stopped_is_not_rebuilt(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_repair, "CONFIRM_S", 1e-9)
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    coordinator.publisher.update_host("cp-3", etcd=None)
+    etcd_repair.member_to_rebuild(coordinator)  # starts the timer
+    assert etcd_repair.member_to_rebuild(coordinator) == RebuildEtcdArguments("cp-3")
+    phases = (PhaseState(etcd_repair.STOP_PHASE, "Stop", "done", 1.0, 2.0),)
+    aborted = OperationState("etcd-restore-9", "etcd-restore", "Restore", "aborted", phases)
+    coordinator.records.put_operation(OperationRecord(aborted, {}, ("cp-1", "cp-2", "cp-3")))
+    assert etcd_repair.member_to_rebuild(coordinator) is None
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_resumed_restore_does_not_replace_an_etcd_that_has_recovered(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    etcd = await lose_majority(running)
+
+    async def fail(*_: object) -> None:
+        raise Refused("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restore_phases.StopControlPlanes, "run", fail)
+        first = await perform(running)
+    etcd.found((("cp-2", "https://192.0.2.2:2380"),))
+    again = await perform(running)
+    assert (again.id, "--discard-current-data" in again.hint, was_stopped(running)) == (first.id, True, False)
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_restore_accounts_for_what_happened_after_the_snapshot(running: Running) -> None:
+    await lose_majority(running)
+    coordinator = running.world.coordinator
+    saved = replace(coordinator.records.require_snapshot("good"), encryption_keys=("secretbox:key3",), cas=("old",))
+    coordinator.records.put_snapshot(saved)
+    coordinator.pki.ensure_key("encryption", 2, "ECDSA-P256")
+    cluster = replace(coordinator.records.require_cluster().cluster, encryption_at_rest=True)
+    coordinator.publisher.update_cluster(
+        cluster=cluster, key_versions={"encryption": 2}, revision=saved.revision + 10**9
+    )
+    with pytest.raises(grpc.aio.AioRpcError, match="key3"):
+        await perform(running)
+    coordinator.records.put_snapshot(replace(saved, encryption_keys=(*coordinator.pki.encryption_key_names((1,)),)))
+    api: Any = coordinator.kubernetes()
+    api.listed.append({"kind": "Secret", "metadata": {"name": "password", "namespace": "default"}})
+    api.nodes["w-1"]["spec"]["unschedulable"] = True
+    state = await perform(running)
+    assert (state.status, state.error) == ("succeeded", "")
+    assert any("different cluster CA" in each for each in state.warnings)
+    assert any("w-1" in each.warnings for each in state.phases if each.name == restore_phases.ReportOldNodes.name)
+    assert ("Secret", "password", {}) in api.patches, "it is encrypted with the current key again"
+    specs = running.world.host_named("cp-2").specs
+    assert EtcdRestore(saved.data, 10**9) in [spec.etcd.restore for spec in specs if spec.etcd]

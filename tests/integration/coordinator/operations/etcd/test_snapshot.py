@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import msgspec
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments, VerifySnapshotArguments
+from kubefort_coordinator.clients.etcd import snapshot_contents
 from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
@@ -59,11 +59,35 @@ async def test_snapshot_of_a_real_member_is_verified_and_encrypted(real: Coordin
     assert files(real) == [record.artifact.name]
 
 
-async def test_the_encryption_key_of_a_plain_snapshot_file_is_unknown(real: Coordinator, tmp_path: Path) -> None:
-    """The file may be from another cluster, so a restore must warn."""
-    own = await snapshots.create(real)
+async def test_a_plain_file_is_recognised_by_its_digest(real: Coordinator, tmp_path: Path) -> None:
+    own = await snapshots.create(real, "a")
     encryption.decrypt_file(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
-    assert (own.encryption, (await snapshots.add(real, tmp_path / "plain.db")).encryption) == (1, 0)
+    snapshots.path(real, own).unlink()
+    added = await snapshots.add(real, tmp_path / "plain.db")
+    assert (added.name, added.created, snapshots.usable(real)) == ("a", own.created, [added])
+
+
+async def test_an_import_is_described_by_the_latest_values_in_the_file(real: Coordinator, tmp_path: Path) -> None:
+    config = "/registry/configmaps/kube-system/kubeadm-config"
+    async with real.etcd() as etcd:
+        for number in range(300):  # enough for branch pages
+            await etcd.put(
+                f"/registry/secrets/default/{number % 100}", b"k8s:enc:secretbox:v1:key%d:" % (number // 100)
+            )
+        await etcd.put("/registry/secrets/deleted/a", b"k8s:enc:secretbox:v1:deleted:")
+        await etcd.delete_prefix("/registry/secrets/deleted/")
+        await etcd.put(config, b"\nkubernetesVersion: v1.31.0\n")
+        await etcd.put(config, b"\nkubernetesVersion: v1.32.1\n")
+        await etcd.put("/registry/configmaps/default/a", b"k8s:enc:secretbox:v1:forged:\nkubernetesVersion: v1.9.0\n")
+    own = await snapshots.create(real, "a")
+    encryption.decrypt_file(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
+    snapshots.delete(real, "a")
+    added = await snapshots.add(real, tmp_path / "plain.db")
+    assert (added.kubernetes_version, added.encryption_keys) == ("v1.32.1", ("secretbox:key2",))
+    content = (tmp_path / "plain.db").read_bytes()
+    for size in (0, 20, 5000, 8192):
+        (tmp_path / "plain.db").write_bytes(content[:size])
+        assert snapshot_contents.read(tmp_path / "plain.db") == snapshot_contents.Contents()
 
 
 async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: Coordinator) -> None:
@@ -95,9 +119,6 @@ async def test_snapshots_are_replicated_to_every_control_plane_host(
     assert [state.requested_by] == [f"operator/{each.name}" for each in coordinator.records.operators()]
     assert not scheduler.snapshot_due(coordinator)
     (record,) = coordinator.records.snapshots()
-    coordinator.records.put_snapshot(msgspec.structs.replace(record, encryption=7))
-    assert scheduler.snapshot_due(coordinator), "the encryption key of its Secrets no longer exists"
-    coordinator.records.put_snapshot(record)
     given = {host.name: host.specs[-1].snapshots for host in running.world.hosts}
     assert given == {**dict.fromkeys(CONTROL_PLANES, (record.artifact,)), "w-1": ()}
     state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)

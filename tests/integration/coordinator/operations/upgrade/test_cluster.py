@@ -80,7 +80,7 @@ async def test_upgrade_saves_an_encrypted_private_snapshot(running: Running) -> 
     await upgrade(running, options())
     coordinator = running.world.coordinator
     (record,) = coordinator.records.snapshots()
-    assert (record.name.startswith(f"before-{NEW}-"), record.verified > 0) == (True, True)
+    assert (record.name.startswith("before-upgrade-"), record.verified > 0) == (True, True)
     snapshot = snapshots.path(coordinator, record)
     assert b"etcd" not in snapshot.read_bytes()
     assert snapshot.stat().st_mode & 0o777 == 0o600

@@ -44,6 +44,14 @@ async def test_rollback_runs_in_reverse_order(running: Running) -> None:
     assert (await upgrade(running, options())).status == "succeeded"
 
 
+async def test_rollback_is_refused_if_the_old_bundle_cannot_run_later_settings(running: Running) -> None:
+    await cluster(running, ENTRIES[:1])
+    assert (await upgrade(running, options(ALL_HOSTS[:1]))).status == "succeeded"
+    running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
+    with pytest.raises(grpc.aio.AioRpcError, match=f"{OLD}.*kube-controller-manager"):
+        await running.start("upgrade", options(ALL_HOSTS[:1], version=OLD, rollback=True))
+
+
 async def test_rollback_of_a_partial_upgrade_touches_only_upgraded_hosts(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner

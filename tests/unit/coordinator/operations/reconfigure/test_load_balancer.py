@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster, LoadBalancer, Role
 from kubefort.model.operation import LoadBalancerArguments
 from kubefort.model.spec import Balancer, NodeSpec
 from kubefort.model.status import Facts
+from kubefort.pki import identity
+from kubefort.system import files
 from kubefort_coordinator.desired.render import render
 from kubefort_coordinator.engine.phase import DONE, Phase
 from kubefort_coordinator.operations.reconfigure.load_balancer import KIND
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import StartBalancers, StopOldBalancers, requested
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
+    CheckEndpoint,
+    StartBalancers,
+    StopOldBalancers,
+    requested,
+)
 from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
@@ -135,8 +143,32 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
     assert phases("none", "haproxy") == [first, ("start-balancers", "haproxy", *HOSTS), *after]
     assert phases("none", "local") == [first, ("start-balancers", "haproxy", "w1"), *after]
     assert phases("haproxy", "none") == [first, *after]
+    assert phases("haproxy", "external") == [first, (CheckEndpoint.name, ""), *after]
     rolling = [((HandOverVirtualIP.name, name), ("start-balancers", "nginx", name)) for name in HOSTS]
     assert phases("haproxy", "nginx") == [first, *(phase for pair in rolling for phase in pair), *after]
+
+
+async def test_an_external_endpoint_must_lead_to_this_cluster(fleet: Fleet, tmp_path: Path) -> None:
+    pki, key = fleet.coordinator.pki, identity.new_key()
+    pki.ensure_cluster_keys("ECDSA-P256")
+    for ca, accepted in ((pki.cluster_ca("etcd"), False), (pki.cluster_ca("kubernetes"), True)):
+        certificate = ca.sign(identity.new_csr(key, "api"), "api", usages=("server",), ip_addresses=["127.0.0.1"])
+        files.write(tmp_path / "server.pem", key + certificate)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / "server.pem")
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context) as server:
+            endpoint = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            phase = CheckEndpoint(arguments=LoadBalancerArguments("external", "none", endpoint))
+            assert (await phase.run(fleet.coordinator) is DONE) == accepted
+    with pytest.raises(Unavailable):
+        await phase.run(fleet.coordinator)
+
+
+async def test_a_disconnected_host_is_named_before_the_change(fleet: Fleet) -> None:
+    arguments = LoadBalancerArguments("none", "haproxy")
+    assert KIND.warnings(arguments, fleet.coordinator) == ()
+    fleet.coordinator.sessions.disconnected("w1")
+    assert KIND.warnings(arguments, fleet.coordinator)[0].startswith("w1")
 
 
 async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> None:
