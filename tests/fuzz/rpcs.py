@@ -54,7 +54,9 @@ REJECTED = (
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 )
 _QUOTA = Limits().operator
-UNTHROTTLED = Limits(outsider=_QUOTA, host=_QUOTA, turn_s=0.0, outsider_s=3600.0, answer_s=3600.0)
+UNTHROTTLED = Limits(
+    outsider=_QUOTA, host=_QUOTA, viewer=_QUOTA, viewer_share=1e6, turn_s=0.0, outsider_s=3600.0, answer_s=3600.0
+)
 """With the usual limits, most messages would wait instead of reaching the code. The limits have their own tests."""
 _UNSAFE = re.compile("[\0-\t\x0b-\x1f\x7f-\x9f\u202e]")
 

@@ -8,7 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 import msgspec
+from kubefort.model import reasons
 from kubefort.model.status import NodeStatus
+from kubefort.model.text import quoted
 from kubefort.system.retry import within
 
 from kubefort_coordinator.agents.pacing import DEFAULT_PING_S, Pace
@@ -173,4 +175,7 @@ class AgentSessions:
         if status.converged:
             return ""
         bad = [f"{each.name}: {each.message}" for each in status.conditions if not each.ok]
-        return f"{name}: {'; '.join((*bad, *(each.message for each in status.pending))[:3]) or 'to converge'}"
+        pending = status.pending[: max(0, 3 - len(bad))]
+        text = "; ".join((*bad[:3], *(each.message for each in pending))) or "to converge"
+        has_diff = any(each.reason not in (reasons.APPLYING, reasons.COMPARING) for each in pending)
+        return quoted(name, text) if has_diff else f"{name}: {text}"

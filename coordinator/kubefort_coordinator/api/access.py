@@ -17,12 +17,14 @@ class Access:
         hosts: Agents may call it.
         role: The lowest role of an operator who may call it, or None if operators may not.
         audited: Calls go into the audit log. Unset it only if the RPC changes nothing and issues no credential.
+        redacted: Responses to a host carry messages, which api/redaction.py filters. Those to operators always do.
     """
 
     token: bool = False
     hosts: bool = False
     role: OperatorRole | None = None
     audited: bool = True
+    redacted: bool = False
 
     @property
     def organizations(self) -> tuple[str, ...]:
@@ -43,7 +45,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.FleetService/SendLog": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/RenewIdentity": Access(hosts=True, role="viewer"),
     "/kubefort.v1.FleetService/GetTrust": Access(role="viewer", audited=False),
-    "/kubefort.v1.FleetService/WatchOwnOperation": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/WatchOwnOperation": Access(hosts=True, audited=False, redacted=True),
     "/kubefort.v1.ControlService/StartOperation": Access(role="operator"),
     "/kubefort.v1.ControlService/StartPlan": Access(role="operator"),
     "/kubefort.v1.ControlService/WatchOperation": Access(role="viewer", audited=False),

@@ -12,13 +12,12 @@ from kubefort.model.access import AuditEntry, Outcome
 from kubefort.model.operation import GateSettings, OperationState, Plan
 from kubefort.model.text import printable
 from kubefort.pki import identity
-from kubefort.redaction.known import KnownValues
 from msgspec.structs import replace
 
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.api.authorization import CALLER, Caller, Handler, check_key, require_role, role_of
 from kubefort_coordinator.api.permissions import role_for_request
-from kubefort_coordinator.api.redaction import Redactor, known_values, without
+from kubefort_coordinator.api.redaction import Redactor, has_messages, without_quotations
 from kubefort_coordinator.context import Coordinator
 
 _PUBLIC_FIELDS = ("kind", "name", "host", "role", "uses", "lifetime_s", "seconds", "pause", "force", "directory")
@@ -36,7 +35,7 @@ class Auditor:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._records, self._log = coordinator.records, coordinator.audit
-        self._redactor = Redactor(coordinator.records, coordinator.sessions)
+        self._redactor = Redactor(coordinator)
 
     def rejected(self, method: str, certificate: str, address: str) -> None:
         """Audit a call that the access table or a revocation refused. `certificate` is PEM, or ""."""
@@ -49,7 +48,7 @@ class Auditor:
     def wrap(self, method: str, handler: Any) -> Any:
         """Return a gRPC method handler that checks, audits and redacts the calls of `handler`."""
         access = ACCESS.get(method)
-        if access is None or not (access.role or access.audited):
+        if access is None or not (access.role or access.audited or access.redacted):
             return handler
         unary = {
             name: self._unary(method, each)
@@ -68,39 +67,43 @@ class Auditor:
             with self._call(method, request) as details:
                 response = await inner(request, context)
                 details |= describe_response(response) if ACCESS[method].audited else {}
-                return self._redacted(response, await self._known(context))
+                return await self._redacted(method, response, context)
 
         return call
 
     def _stream(self, method: str, inner: Handler) -> Handler:
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
             with self._call(method, request):
-                known = await self._known(context)
+                seen = -1
                 async with contextlib.aclosing(inner(request, context)) as responses:
                     async for response in responses:
                         self._check_role(method, request)  # it may have been lowered since
-                        yield self._redacted(response, known)
+                        before, seen = seen, self._coordinator.changed.count
+                        yield await self._redacted(method, response, context, refresh=seen != before)
 
         return call
 
-    async def _known(self, context: Any) -> KnownValues | None:
-        """Return the cluster's secrets if an operator has asked for a response without them."""
-        asked = any(tuple(each) == support.REDACT for each in context.invocation_metadata() or ())
-        if not asked or CALLER.get().organization != identity.OPERATORS:
-            return None
-        return await known_values(self._records, self._coordinator.directory)
+    async def _redacted(self, method: str, response: Any, context: Any, *, refresh: bool = True) -> Any:
+        caller, is_admin = CALLER.get(), self._is_admin()
+        is_operator = caller.organization == identity.OPERATORS
+        if is_admin:
+            needed = any(tuple(each) == support.REDACT for each in context.invocation_metadata() or ())
+        else:
+            needed = is_operator or ACCESS[method].redacted
+        if not needed:
+            return response
+        if refresh and has_messages(response):
+            await self._redactor.refresh()
+        if is_admin:
+            return await self._redactor.for_support(response)
+        return self._redactor.response(response, "" if is_operator else caller.name)
 
-    def _redacted(self, response: Any, known: KnownValues | None) -> Any:
-        response = self._redactor.response(response) if self._must_redact() else response
-        return without(known, response) if known else response
-
-    def _must_redact(self) -> bool:
-        caller = CALLER.get()
-        return caller.organization == identity.OPERATORS and role_of(caller, self._records) != "admin"
+    def _is_admin(self) -> bool:
+        return role_of(CALLER.get(), self._records) == "admin"
 
     def _check_role(self, method: str, request: Any) -> None:
         caller = CALLER.get()
-        if not self._must_redact():
+        if caller.organization != identity.OPERATORS or self._is_admin():
             return
         check_key(caller, self._records)
         required, what = ACCESS[method].role or "admin", method.rpartition("/")[2]
@@ -128,8 +131,8 @@ class Auditor:
             with audited:
                 yield details
         except KubefortError as error:
-            if self._must_redact():
-                error.message, error.hint = self._redactor.message(error.message), self._redactor.message(error.hint)
+            if not self._is_admin():  # errors echo the request, so they are not searched for known values
+                error.message, error.hint = without_quotations(error.message), without_quotations(error.hint)
             raise
 
     @contextlib.contextmanager

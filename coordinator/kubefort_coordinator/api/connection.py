@@ -37,6 +37,11 @@ class Account:
         self.downloads = asyncio.Semaphore(quota.downloads)
         self.budget = Budget(quota.rate, BURST_S * quota.rate)
 
+    def set_quota(self, quota: Quota) -> None:
+        """Follow a change of an operator's role."""
+        if quota is not self.quota:
+            self.quota, self.budget = quota, Budget(quota.rate, BURST_S * quota.rate)
+
 
 class Connection:
     """Copies bytes between a client and gRPC. Each direction holds at most one read.

@@ -5,7 +5,7 @@ loss or a network failure, so an overlap alone proves nothing: it only delays th
 
 - The older stream answers a question that it got after the newer one opened.
 - The older stream outlasts the time in which a dead connection is closed.
-- The host has so many streams, connections or calls that another stream does not fit.
+- The host has so many streams, connections or calls that its quota admits no further stream.
 - A key that a renewal has replaced opens a stream, or the host asks for a new key outside a rotation of the fleet CA.
 
 The finding is stored, and only revoking the host clears it, because the copy of the key still exists.
@@ -46,7 +46,7 @@ def turned_away(coordinator: Coordinator, caller: Caller) -> None:
     """Judge an agent whose stream was refused, for its key or because the host's quota is used up."""
     host = coordinator.records.host(caller.name)
     if host is not None and caller.key in host.key_hashes:
-        mark(coordinator, host.name, f"other connections or calls left no room for the agent at {caller.address}")
+        mark(coordinator, host.name, f"other connections or calls locked out the agent at {caller.address}")
     elif host is not None and caller.key in host.replaced_keys:
         mark(coordinator, host.name, f"a renewal replaced the key that the agent at {caller.address} still uses")
 

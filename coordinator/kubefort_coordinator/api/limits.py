@@ -13,6 +13,11 @@ BURST_S = 4.0
 READ_COST, MESSAGE_COST, CALL_COST = 512, 2 * KIB, 16 * KIB
 """Bytes that a read from the socket, a message and a call count as, because small ones cost CPU too."""
 
+VIEWER_BURST_S = 1.0
+"""Seconds of the coordinator's time that a viewer can use at once."""
+CALL_S, CHECK_S = 0.002, 0.02
+"""Seconds that a viewer's call counts as in addition, and one that makes the coordinator ask etcd or the hosts."""
+
 
 @dataclass(frozen=True)
 class Quota:
@@ -47,11 +52,13 @@ class Limits:
         crowded_s: The same, while other connections from the same address wait.
         answer_s: Age up to which an outsider's connection stays open while the coordinator works on its request.
         request_s: Time to send the first message of a call.
+        viewer_share: The share of the coordinator's time for one viewer's calls, and again for its health checks.
     """
 
     outsider: Quota = Quota(connections=8, calls=32, downloads=1, buffered=96 * KIB, rate=512 * KIB)
     host: Quota = Quota(connections=8, calls=48, downloads=4, buffered=4 * MIB, rate=4 * MIB)
     operator: Quota = Quota(connections=128, calls=512, downloads=4, buffered=40 * MIB, rate=math.inf)
+    viewer: Quota = Quota(connections=32, calls=64, downloads=1, buffered=MIB, rate=MIB)
     outsiders: int = 64
     waiting: int = 512
     silent: int = 256
@@ -61,3 +68,4 @@ class Limits:
     crowded_s: float = 2.0
     answer_s: float = 60.0
     request_s: float = 60.0
+    viewer_share: float = 0.1

@@ -6,8 +6,11 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import functools
+import time
 import urllib.parse
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, NoReturn
 
 import grpc
@@ -18,12 +21,21 @@ from kubefort.pki import identity
 
 from kubefort_coordinator.api.authorization import Caller, check_key, identify, status_of
 from kubefort_coordinator.api.connection import Connection
-from kubefort_coordinator.api.limits import CALL_COST, MESSAGE_COST
+from kubefort_coordinator.api.limits import (
+    CALL_COST,
+    CALL_S,
+    CHECK_S,
+    MESSAGE_COST,
+    VIEWER_BURST_S,
+    Quota,
+)
 from kubefort_coordinator.api.listener import Listener
 from kubefort_coordinator.state.records import Records
+from kubefort_coordinator.util.budget import Budget
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
 _CONNECT = "/kubefort.v1.FleetService/Connect"
+_ETCD_STATUS = "/kubefort.v1.ControlService/GetEtcdStatus"
 _FRAMING = 48
 """Bytes that TLS, HTTP/2 and gRPC add to a message. They would add up to the quota while a log is followed."""
 _MAX_YEARS = 200
@@ -85,6 +97,26 @@ class _Requests:
             connection.buffered = max(0, connection.buffered - (self._kept or 0)) if connection.calls else 0
 
 
+class _Viewer:
+    """The coordinator's time that one viewer has used. Its calls wait for the budget; none is refused."""
+
+    def __init__(self, share: float) -> None:
+        self.calls, self._checks = Budget(share, VIEWER_BURST_S), Budget(share, VIEWER_BURST_S)
+        self._checking = asyncio.Lock()
+
+    async def run(self, method: str, request: Any, work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        await self.calls.spend(CHECK_S if method == _ETCD_STATUS else CALL_S)
+        if not getattr(request, "check_health", False):
+            return await self.calls.timed(work())
+        async with self._checking:
+            await self._checks.spend(CHECK_S)
+            began = time.thread_time()
+            try:
+                return await work()
+            finally:  # other tasks handle the answers, so everything that ran meanwhile counts
+                self._checks.charge(time.thread_time() - began)
+
+
 class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
     """Tells the listener whose each connection is, and enforces that client's quota of calls.
 
@@ -95,6 +127,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         self, records: Records, listener: Callable[[], Listener], turned_away: Callable[[Caller], None]
     ) -> None:
         self._records, self._listener, self._turned_away = records, listener, turned_away
+        self._viewers: defaultdict[str, _Viewer] = defaultdict(lambda: _Viewer(listener().limits.viewer_share))
 
     def _connection(self, context: Any, method: str = "") -> Connection:
         """Return the call's connection, and charge the call to it. Raises Unavailable if it is over its quota."""
@@ -107,6 +140,8 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         if connection is None or connection.closed:
             raise Unavailable("the connection is closed", "try again")
         account = connection.account
+        if account.name.startswith("operator/"):
+            account.set_quota(self._operator_quota(account.name.partition("/")[2]))
         account.budget.charge(CALL_COST)
         if account.calls >= account.quota.calls:
             raise Unavailable(f"{account.name} has more than {account.quota.calls} unfinished calls", "try again")
@@ -131,8 +166,16 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             for other in listener.connections_of(account):
                 if other.key != caller.key and not self._is_valid(dataclasses.replace(caller, key=other.key)):
                     other.close()  # a revoked key must not use up the quota of its replacement
-            quota = listener.limits.operator if is_operator else listener.limits.host
+            quota = self._operator_quota(caller.name) if is_operator else listener.limits.host
             listener.recognise(connection, account, caller.key, quota)
+
+    def _operator_quota(self, name: str) -> Quota:
+        operator, limits = self._records.operator(name), self._listener().limits
+        return limits.operator if operator and operator.role != "viewer" else limits.viewer
+
+    def _viewer(self) -> _Viewer | None:
+        account = CONNECTION.get().account
+        return self._viewers[account.name] if account.quota is self._listener().limits.viewer else None
 
     def _is_valid(self, caller: Caller) -> bool:
         try:
@@ -179,15 +222,24 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
 
         async def unary(_: Any, context: Any) -> Any:
             async with self._call(method, handler, context) as request:
-                return await (handler.unary_unary or handler.stream_unary)(request, context)
+                work = functools.partial(handler.unary_unary or handler.stream_unary, request, context)
+                return await (viewer.run(method, request, work) if (viewer := self._viewer()) else work())
+
+        async def write(request: Any, context: Any, viewer: _Viewer | None) -> None:
+            async with contextlib.aclosing(
+                (handler.unary_stream or handler.stream_stream)(request, context)
+            ) as answers:
+                async for answer in answers:
+                    await context.write(answer)
+                    if viewer:
+                        await viewer.calls.spend(0)
 
         async def stream(_: Any, context: Any) -> None:
             # Writing here, instead of yielding, ends the call's count as soon as its client has gone.
             async with self._call(method, handler, context) as request:
-                inner = handler.unary_stream or handler.stream_stream
-                async with contextlib.aclosing(inner(request, context)) as answers:
-                    async for answer in answers:
-                        await context.write(answer)
+                viewer = self._viewer()
+                work = functools.partial(write, request, context, viewer)
+                await (viewer.run(method, request, work) if viewer else work())
 
         if handler.response_streaming:
             return grpc.stream_stream_rpc_method_handler(stream, response_serializer=handler.response_serializer)

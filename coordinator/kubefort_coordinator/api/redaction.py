@@ -1,160 +1,224 @@
-"""Remove secrets from what the coordinator sends to an operator who is not an admin.
+"""Remove secrets from what the coordinator sends to anyone but an admin: viewers, operators and hosts.
 
-Settings that can hold a credential, diffs and log lines are left out. Messages stay, without the values of those
-settings.
+Replacing a known value would confirm a guess to a caller who gets it echoed, and a gap in a familiar sentence reveals
+the word. So there are two steps, and the first does not depend on any secret:
+
+1. Leave out what can quote a secret, whatever it contains: private settings, diffs, log lines, quotations (see
+   kubefort.model.text.quoted), and the messages of an operation that needs an admin.
+2. Search the remaining messages for the stored secrets that cannot be guessed. Text that only a control-plane host can
+   write is also searched for short ones. Names, labels, titles and the errors of a request are never searched.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from pathlib import Path
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-from kubefort.model import document, health
-from kubefort.model.cluster import WORKER
+from kubefort.errors import Unavailable
+from kubefort.model import document, health, reasons
+from kubefort.model.cluster import CONTROL_PLANE, WORKER
+from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, Plan
-from kubefort.model.overview import Overview
-from kubefort.model.status import Check, Event, NodeStatus
+from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.status import Check, Event
+from kubefort.model.text import QUOTATION
 from kubefort.redaction import sources
-from kubefort.redaction.known import KnownValues
-from kubefort.redaction.settings import HARMLESS, HIDDEN, URL_SECRET, public_settings, secret_values
+from kubefort.redaction.known import KnownValues, is_guessable, is_words
+from kubefort.redaction.settings import HIDDEN, URL_SECRET, public_settings
 from msgspec.structs import replace
 
-from kubefort_coordinator.agents.sessions import AgentSessions
 from kubefort_coordinator.api.permissions import role_for_operation
-from kubefort_coordinator.state.records import Records
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.phases.hosts import Preflight, WaitForHosts
+from kubefort_coordinator.util import background
 
-_ADMINS_ONLY = "(only an admin can see the details)"
+ADMINS_ONLY = "(only an admin can see the details)"
 
-_WITH_OPERATION_ERROR = ("OperationFailed", "OperationPaused")
+_QUOTING_EVENTS = ("OperationFailed", "OperationPaused", "Failed", "ComponentExited", "SpecRefused")
+_NAMING_EVENTS = (*reasons.APPLIED, "SnapshotSaved", "SnapshotDeleted")
 _DOCUMENTS = ("overview", "operation", "event", "entries")
 
 
-async def known_values(records: Records, directory: Path) -> KnownValues:
-    """Return the values of all secrets that the coordinator has. `directory` is its state directory."""
-    stored = records.store.get("cluster", "cluster") or b"{}"
-    data = [msgspec.json.decode(stored), *(each.arguments for each in records.operations())]
-    return await asyncio.to_thread(
-        lambda: KnownValues([*sources.in_settings(data), *sources.of_coordinator(directory)])
-    )
+def has_messages(response: Any) -> bool:
+    """Return whether a response has text that is searched for known values."""
+    return any(hasattr(response, field) for field in (*_DOCUMENTS, "plan", "lines"))
 
 
-def without(known: KnownValues, response: Any) -> Any:
-    """Hide known values in the documents of a response, in place. kfctl needs the settings as they are."""
-    for field in _DOCUMENTS:
-        if body := getattr(response, field, b""):
-            data = msgspec.json.decode(body)
-            kept = {"cluster": data.pop("cluster")} if field == "overview" and "cluster" in data else None
-            hidden = known.data(data)
-            for key in ("hosts", "otherHosts") if field == "overview" else ():  # kfctl asks for logs by these names
-                for host, original in zip(hidden.get(key, ()), data.get(key, ()), strict=True):
-                    host["name"] = original["name"]
-            setattr(response, field, msgspec.json.encode(hidden | kept if kept else hidden))
-    return response
+def without_quotations(text: str) -> str:
+    """Return text without its quotations, and without credentials in URLs."""
+    return URL_SECRET.sub(HIDDEN, QUOTATION.sub(rf"\g<source>: {HIDDEN}", text))
+
+
+@dataclass(frozen=True)
+class _Secrets:
+    """The values of the stored secrets, and functions that hide some of them in a text."""
+
+    values: frozenset[bytes]
+    unguessable: Callable[[str], str]
+    not_words: Callable[[str], str]
+
+    @classmethod
+    def of(cls, values: frozenset[bytes]) -> _Secrets:
+        def hide(chosen: list[bytes]) -> Callable[[str], str]:
+            return functools.lru_cache(256)(KnownValues(chosen, parts=False).text)
+
+        unusual = [each for each in values if len(each) >= 8 and not is_words(each.decode("latin-1"))]
+        return cls(values, hide([each for each in unusual if not is_guessable(each)]), hide(unusual))
+
+    @functools.cached_property
+    def everything(self) -> KnownValues:
+        return KnownValues(self.values)
 
 
 class Redactor:
-    """Redacts responses and error messages."""
+    """Redacts responses. Await `refresh` first."""
 
-    def __init__(self, records: Records, sessions: AgentSessions) -> None:
-        self._records, self._sessions = records, sessions
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator, self._records = coordinator, coordinator.records
         self._sources: object = None
-        self._secrets: list[str] = []
+        self._secrets = _Secrets.of(frozenset())
+        self._collecting: asyncio.Task[None] | None = None
+        self._lock = asyncio.Lock()
 
-    def response(self, response: Any) -> Any:
-        """Redact a response of ControlService in place, and return it."""
-        self._refresh()
+    async def refresh(self) -> None:
+        """Collect the secrets again if an admin may have added one. Earlier ones stay: old messages can quote them."""
+        records = self._records
+        record = records.cluster()
+        private = {each.state.id: each.arguments for each in records.operations() if self._is_private(each.state)}
+        current = record and record.cluster, [*private], sources.coordinator_stamp(self._coordinator.directory)
+        if self._collecting is None or current != self._sources:
+            data = [msgspec.to_builtins(record), *private.values()]
+            self._sources, self._collecting = current, background.start(self._collect(data))
+        await asyncio.shield(self._collecting)  # a caller that hangs up must not cause the work again
+
+    async def _collect(self, data: object) -> None:
+        def extended(old: _Secrets) -> _Secrets:
+            values = old.values.union(sources.in_settings(data), sources.of_coordinator(self._coordinator.directory))
+            return old if values == old.values else _Secrets.of(values)
+
+        async with self._lock:
+            try:
+                self._secrets = await asyncio.to_thread(extended, self._secrets)
+            except OSError as error:
+                self._sources = None
+                raise Unavailable(
+                    f"cannot read the coordinator's secrets, to hide them: {error.strerror}",
+                    "run `journalctl -k` on the coordinator's host to look for disk errors",
+                ) from error
+
+    async def for_support(self, response: Any) -> Any:
+        """Hide every known value from an admin, in place. kfctl needs the settings and the host names as they are."""
+        known = await asyncio.to_thread(lambda: self._secrets.everything)
+        for field in _DOCUMENTS:
+            if body := getattr(response, field, b""):
+                data = msgspec.json.decode(body)
+                kept = {"cluster": data.pop("cluster")} if field == "overview" and "cluster" in data else None
+                hidden = known.data(data)
+                for key in ("hosts", "otherHosts") if field == "overview" else ():
+                    for host, original in zip(hidden.get(key, ()), data.get(key, ()), strict=True):
+                        host["name"] = original["name"]
+                setattr(response, field, msgspec.json.encode(hidden | kept if kept else hidden))
+        return response
+
+    def response(self, response: Any, host: str = "") -> Any:
+        """Redact a response in place, and return it. `host` is the caller's name if it is a host."""
         documents: tuple[tuple[str, Any, Any], ...] = (
             ("overview", Overview, self._overview),
-            ("operation", OperationState, self._operation),
+            ("operation", OperationState, lambda state: self._operation(state, host)),
             ("plan", Plan, self._plan),
             ("event", Event, self._event),
         )
         for field, kind, redact in documents:
             if data := getattr(response, field, b""):
                 setattr(response, field, document.encode(redact(document.decode(data, kind, field))))
+        if data := getattr(response, "lines", b""):
+            lines = document.decode(data, list[LogLine], "the log")
+            response.lines = document.encode([replace(e, text=self._secrets.unguessable(e.text)) for e in lines])
         if hasattr(response, "tokens"):
             return type(response)(tokens=[each for each in response.tokens if each.role == WORKER])
         return response
 
-    def message(self, text: str) -> str:
-        """Return `text` without the values of secret settings."""
-        self._refresh()
-        return self._text(text)
-
-    def _refresh(self) -> None:
-        """Collect the secret values. Operations hold those that are being rolled out, and recent earlier ones."""
-        cluster, operations = self._records.store.get("cluster", "cluster") or b"{}", self._records.operations()
-        if (current := (cluster, [each.state.id for each in operations])) != self._sources:
-            data = [msgspec.json.decode(cluster), *(each.arguments for each in operations)]
-            self._sources, self._secrets = current, sorted({*secret_values(data)} - HARMLESS, key=len, reverse=True)
-
     def _text(self, text: str) -> str:
-        for secret in self._secrets if text else ():
-            text = text.replace(secret, HIDDEN)
-        return URL_SECRET.sub(HIDDEN, text)
+        return text and self._secrets.unguessable(without_quotations(text))
 
-    def _without_quotes(self, text: str) -> str:
-        """Remove the current diffs and last log lines of the hosts that `text` names. A waiting phase quotes them."""
-        for name in {*re.findall(r"[\w.-]+", text)}:
-            if self._records.host(name) and (status := self._sessions.session(name).status):
-                lines = {each.message for each in status.pending} | {c.log[-1] for c in status.conditions if c.log}
-                for line in sorted(filter(str.strip, lines), key=len, reverse=True):
-                    text = text.replace(line, HIDDEN, 1)
-        return text
+    def _is_private(self, state: OperationState) -> bool:
+        record = self._records.operation(state.id)
+        return record is not None and role_for_operation(state.kind, record.arguments, self._records) == "admin"
 
     def _overview(self, overview: Overview) -> Overview:
         return replace(
             overview,
             redacted=True,
             cluster=overview.cluster and public_settings(overview.cluster),
-            hosts=tuple(replace(each, status=each.status and self._status(each.status)) for each in overview.hosts),
-            other_hosts=tuple(replace(e, status=e.status and self._status(e.status)) for e in overview.other_hosts),
+            hosts=tuple(map(self._host, overview.hosts)),
+            other_hosts=tuple(map(self._host, overview.other_hosts)),
             operations=tuple(map(self._operation, overview.operations)),
+            service_problems=tuple(map(self._problem, overview.service_problems)),
             health=overview.health
             and replace(overview.health, problems=tuple(map(self._problem, overview.health.problems))),
         )
 
     def _problem(self, problem: health.Problem) -> health.Problem:
-        detail = _ADMINS_ONLY if problem.reason == health.ADDON_CRASH_LOOP else self._text(problem.detail)
-        return replace(problem, message=self._text(problem.message), detail=detail, command=self._text(problem.command))
+        texts = {name: self._text(getattr(problem, name)) for name in ("message", "detail", "command")}
+        return replace(problem, **texts)
 
-    def _status(self, status: NodeStatus) -> NodeStatus:
-        pending = (replace(each, message=f"{each.resource or 'host'}: {each.reason}") for each in status.pending)
-        return replace(
-            status,
-            conditions=tuple(replace(each, message=self._text(each.message), log=()) for each in status.conditions),
-            pending=tuple(dict.fromkeys(pending)),
-            preflight=status.preflight and tuple(map(self._check, status.preflight)),
-            warnings=tuple(map(self._check, status.warnings)),
-            checks=status.checks and tuple(map(self._check, status.checks)),
-            kubelet=None,
-        )
-
-    def _check(self, check: Check) -> Check:
-        return replace(check, message=self._text(check.message), hint=self._text(check.hint))
-
-    def _operation(self, state: OperationState) -> OperationState:
-        """Redact an operation. The messages of one that needs admin can quote its arguments or a component's log."""
-        record = self._records.operation(state.id)
-        private = record is not None and role_for_operation(state.kind, record.arguments, self._records) == "admin"
+    def _host(self, host: HostOverview) -> HostOverview:
+        if (status := host.status) is None:
+            return host
+        hide = self._secrets.not_words if host.role == CONTROL_PLANE else self._secrets.unguessable
 
         def text(message: str) -> str:
-            return _ADMINS_ONLY if private and message else self._text(self._without_quotes(message))
+            return message and hide(without_quotations(message))
+
+        def checks(found: tuple[Check, ...]) -> tuple[Check, ...]:
+            return tuple(replace(each, message=text(each.message), hint=text(each.hint)) for each in found)
+
+        pending = (replace(each, message=f"{each.resource or 'host'}: {each.reason}") for each in status.pending)
+        status = replace(
+            status,
+            conditions=tuple(replace(each, message=text(each.message), log=()) for each in status.conditions),
+            pending=tuple(dict.fromkeys(pending)),
+            preflight=status.preflight and checks(status.preflight),
+            warnings=checks(status.warnings),
+            checks=status.checks and checks(status.checks),
+            kubelet=None,
+        )
+        return replace(host, status=status)
+
+    def _operation(self, state: OperationState, host: str = "") -> OperationState:
+        """Redact an operation. The messages of one that needs an admin can quote its arguments.
+
+        A host reads the messages of its join, those of the checks before a cluster is created, and its own words.
+        """
+        private = state.kind != "join" if host else self._is_private(state)
+        public_phases = (Preflight.name, WaitForHosts.name) if host else ()
+
+        def text(message: str, phase: str = "") -> str:
+            if not message:
+                return ""
+            own = [each for each in QUOTATION.finditer(message) if each["source"] == host and each["end"]]
+            if private and phase not in public_phases:
+                return "; ".join(each[0] for each in own) or ADMINS_ONLY
+            parts, done = list[str](), 0
+            for each in own:
+                parts += self._text(message[done : each.start()]), each[0]
+                done = each.end()
+            return "".join((*parts, self._text(message[done:])))
 
         phases = (
-            replace(
-                each, title=self._text(each.title), waiting_for=text(each.waiting_for), warnings=text(each.warnings)
-            )
+            replace(each, waiting_for=text(each.waiting_for, each.name), warnings=text(each.warnings, each.name))
+            if each.waiting_for or each.warnings
+            else each
             for each in state.phases
         )
         return replace(
             state,
-            title=self._text(state.title),
             phases=tuple(phases),
-            error=text(state.error),
+            error=text(state.error, next((each.name for each in state.phases if each.status == "failed"), "")),
             hint=self._text(state.hint),
             warnings=tuple(dict.fromkeys(map(text, state.warnings))),
         )
@@ -164,7 +228,8 @@ class Redactor:
         return Plan(operations, tuple(map(self._text, plan.differences)), tuple(map(self._text, plan.warnings)))
 
     def _event(self, event: Event) -> Event:
-        message = _ADMINS_ONLY if event.reason in _WITH_OPERATION_ERROR else event.message
-        for line in event.diff[-1:]:  # the event for a component that exited quotes its last log line
-            message = message.replace(line, HIDDEN) if line.strip() else message
-        return replace(event, message=self._text(message), diff=())
+        if event.reason in _QUOTING_EVENTS:
+            return replace(event, message=ADMINS_ONLY, diff=())
+        return replace(
+            event, message=event.message if event.reason in _NAMING_EVENTS else self._text(event.message), diff=()
+        )

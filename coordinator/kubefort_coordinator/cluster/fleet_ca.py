@@ -41,7 +41,7 @@ def confirm_host(coordinator: Coordinator, name: str, key: str) -> None:
 
 
 def replace_host_keys(coordinator: Coordinator, name: str, keys: tuple[str, ...]) -> None:
-    """Admit only `keys` for a host. Remember the others: whoever still uses one is not who renewed it."""
+    """Admit only `keys` for a host. Remember the others: an agent that still uses one did not renew it."""
     host = coordinator.records.require_host(name)
     replaced = (*host.replaced_keys, *(each for each in host.key_hashes if each not in keys))
     coordinator.publisher.update_host(name, key_hashes=keys, replaced_keys=replaced[-MAX_REPLACED_KEYS:])

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import explain
 from kubefort.model.status import Condition, NodeStatus
+from kubefort.model.text import quoted
 
 CRASH_LOOP_S = 60.0
 """How long a component may keep exiting, for example because its predecessor still has the port."""
@@ -80,4 +81,4 @@ def _is_ok(status: NodeStatus, name: str) -> bool:
 def _explanation(condition: Condition) -> str:
     signature = explain(condition.name, condition.log)
     cause = f": {signature.summary}" if signature else ""
-    return f"{cause} (last log line: {condition.log[-1]})" if condition.log else f": {condition.message}"
+    return f"{cause} {quoted('last log line', condition.log[-1])}" if condition.log else f": {condition.message}"

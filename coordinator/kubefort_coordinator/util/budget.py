@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+import types
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
 
 MAX_DEBT_S = 10.0
 
@@ -34,3 +38,21 @@ class Budget:
             while delay := self.delay():  # noqa: ASYNC110 - the delay is computed, not polled
                 await asyncio.sleep(delay)
             self.charge(cost)
+
+    @types.coroutine
+    def timed(self, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+        """Await `work`, and charge the seconds for which it keeps the event loop from doing anything else."""
+        resume: Callable[[Any], Any] = work.send
+        value: Any = None
+        while True:
+            began = time.perf_counter()
+            try:
+                awaited = resume(value)
+            except StopIteration as done:
+                return cast(T, done.value)
+            finally:
+                self.charge(time.perf_counter() - began)
+            try:
+                resume, value = work.send, (yield awaited)
+            except BaseException as error:  # noqa: BLE001 - it is raised inside `work`
+                resume, value = work.throw, error

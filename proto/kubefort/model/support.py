@@ -8,7 +8,7 @@ COMPONENT = "support-bundle"
 """The component of a LogQuery that asks for a host's files."""
 
 REDACT = ("kubefort-redact", "known-values")
-"""The gRPC metadata with which kfctl asks the coordinator to hide its secrets in a response, also from an admin."""
+"""The gRPC metadata with which an admin asks for a response without any known secret. Other roles' is ignored."""
 
 MAX_FILE_BYTES = 1 << 20
 MAX_HOST_BYTES = 16 << 20

@@ -1,6 +1,19 @@
 """Make text from a host, a client or the Kubernetes API safe to store, log and print."""
 
+import re
+
 ELLIPSIS = "..."
+
+QUOTATION = re.compile("«(?P<source>[^:«»]*): [^«»]*(?P<end>»?)")
+"""Matches the result of `quoted`, also after it was cut."""
+
+
+def quoted(source: str, text: str) -> str:
+    """Mark text that can contain a secret, such as a log line or a diff, so that only an admin gets it.
+
+    `source` says what the text is, in several words. If it is a host's name instead, that host gets the text too.
+    """
+    return f"«{source}: {text.replace('«', '<').replace('»', '>')}»"
 
 
 def printable(text: str, limit: int = 1000) -> str:

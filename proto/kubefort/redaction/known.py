@@ -34,6 +34,11 @@ def is_words(text: str) -> bool:
     return _WORDS.fullmatch(text) is not None and sum(map(str.isupper, text)) <= len(text) / 5 + 1
 
 
+def is_guessable(secret: bytes) -> bool:
+    """Return whether a value has fewer than 12 pieces, each a word or another character, and so under about 60 bits."""
+    return len(re.findall(rb"[A-Z]?[a-z]{3,}|.", secret, re.DOTALL)) < 12
+
+
 def encodings(secret: bytes) -> set[str]:
     """Return the forms in which a secret can appear in text."""
     forms = {secret.hex(), secret.hex().upper(), " ".join(map(str, secret))}  # the last is a []byte in Go
@@ -52,15 +57,18 @@ def encodings(secret: bytes) -> set[str]:
 
 
 class KnownValues:
-    """The values to hide. With `patterns`, whatever kubefort.redaction.patterns recognizes is hidden too."""
+    """The values to hide. With `patterns`, whatever kubefort.redaction.patterns recognizes is hidden too.
 
-    def __init__(self, secrets: Iterable[bytes], *, patterns: bool = False) -> None:
+    Without `parts`, only whole values are hidden. A part is easier to guess than the whole.
+    """
+
+    def __init__(self, secrets: Iterable[bytes], *, patterns: bool = False, parts: bool = True) -> None:
         self._patterns = patterns
         self._short: set[str] = set()
         self._by_start: dict[str, set[str]] = {}
         for secret in {each for each in secrets if len(each) >= SHORTEST}:
             # Parts of a phrase, a URL or a list are ordinary text.
-            is_token = len(secret) >= 16 and (not secret.isascii() or not re.search(rb"[ ,]|://", secret))
+            is_token = parts and len(secret) >= 16 and (not secret.isascii() or not re.search(rb"[ ,]|://", secret))
             for form in encodings(secret):
                 self._add(form)
                 if is_token and " " not in form:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -26,19 +24,6 @@ SECRET_KEYS = frozenset(
 )
 HARMLESS = frozenset({"true", "false", "systemd", "kubelet", "kube-proxy", *PORTS})
 URL_SECRET = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)[\w.-]+=\S+")
-
-
-def secret_values(data: Any, secret: bool = False) -> Iterator[str]:
-    """Yield the strings in JSON data that may be credentials, line by line, and their parts that look like one."""
-    if isinstance(data, dict):
-        for key, value in data.items():
-            yield from secret_values(value, secret or key in SECRET_KEYS)
-    elif isinstance(data, list):
-        for value in data:
-            yield from secret_values(value, secret)
-    elif isinstance(data, str) and secret:
-        yield from (line for line in map(str.strip, data.splitlines()) if len(line) >= 4 and line not in HARMLESS)
-        yield from (part for part in re.findall(r"""[^\s,=:@"']{8,}""", data) if not part.isalpha() and part != data)
 
 
 def public_settings(cluster: Cluster) -> Cluster:

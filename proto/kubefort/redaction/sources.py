@@ -69,6 +69,20 @@ def of_coordinator(directory: Path) -> Iterator[bytes]:
     return _in_files(directory, _COORDINATOR_FILES)
 
 
+def coordinator_stamp(directory: Path) -> list[int]:
+    """Return a value that changes when `of_coordinator` may find another secret. Files are replaced by renaming."""
+    found = []
+    for path in (
+        directory / "secrets",
+        directory / "s3-credentials",
+        *directory.glob("pki/**/"),
+        *directory.glob("secrets/*/"),
+    ):
+        with contextlib.suppress(FileNotFoundError):
+            found.append(path.stat().st_mtime_ns)
+    return found
+
+
 def stored(root: Path, query: str) -> list[Any]:
     """Return the JSON documents that a query selects from the coordinator's database, if this host has one."""
     found = []

@@ -15,7 +15,7 @@ from kubefort.model import health
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
 from kubefort.model.health import Problem
-from kubefort.model.text import one_line
+from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import workloads
@@ -131,7 +131,7 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
     if fault is None and own:
         return AddonState(addon, ready)
     if fault is not None and fault.container and (line := await _last_log_line(api, addon.namespace, fault)):
-        fault = replace(fault, state=f"{fault.state}; last log line: {line}")
+        fault = replace(fault, state=f"{fault.state}; {quoted('last log line', line)}")
     return AddonState(addon, ready, _problem(addon, ready, wanted, fault))
 
 
@@ -186,11 +186,11 @@ def pod_fault(pod: Object) -> PodFault | None:
         if waiting.get("reason") == "CrashLoopBackOff" or (restarts and current.get("terminated", {}).get("exitCode")):
             last = current.get("terminated") or (container.get("lastState") or {}).get("terminated") or {}
             cause = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
-            suffix = f": {last['message']}" if last.get("message") else ""
+            suffix = f" {quoted('termination message', last['message'])}" if last.get("message") else ""
             text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){suffix}"
             return PodFault(health.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
         if waiting.get("reason") in _CANNOT_START:
-            text = f"{waiting['reason']}{where}: {waiting.get('message', '')}"
+            text = f"{waiting['reason']}{where} {quoted('the kubelet says', waiting.get('message', ''))}"
             return PodFault(health.ADDON_CANNOT_START, name, one_line(text))
         state = waiting.get("reason") or state
     return PodFault(health.ADDON_NOT_READY, name, one_line(state + where))

@@ -17,6 +17,7 @@ from kubefort.model.cluster import S3, ComponentSettings, EtcdSnapshots, HostEnt
 from kubefort.model.operation import GateSettings, NodeArguments, OperationState, PhaseState, UpgradeArguments
 from kubefort.model.overview import Overview
 from kubefort.model.status import Condition, Event, KubeletFiles, NodeStatus, Pending
+from kubefort.model.text import quoted
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2
@@ -97,12 +98,12 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> N
     coordinator.sessions.session("cp-1").status = status
     failed = OperationState("configure-9", "configure", "Configure", "failed", (), error="s3cr3t-error")
     coordinator.records.put_operation(OperationRecord(failed, {}))
-    quoted = coordinator.sessions.not_converged("cp-1", 1), "cp-1: kube-apiserver keeps exiting (s3cr3t-log)"
-    for number, error in enumerate(quoted):
+    errors = coordinator.sessions.not_converged("cp-1", 1), f"keeps exiting {quoted('last log line', 's3cr3t-log')}"
+    for number, error in enumerate(errors):
         restart = OperationState(f"restart-{number}", "restart", "Restart", "failed", (), error=error)
         coordinator.records.put_operation(OperationRecord(restart, {}))
     for event in (
-        Event(1.0, "cp-1", "Exited", "etcd exited: s3cr3t-line", diff=("s3cr3t-first", "s3cr3t-line")),
+        Event(1.0, "cp-1", "ComponentExited", "etcd exited: s3cr3t-line", diff=("s3cr3t-first", "s3cr3t-line")),
         Event(1.0, "cp-1", "Failed", "docker run -e A=s3cr3t-env; s3cr3t-file; http://u:s3cr3t-url@p"),
         Event(1.0, "", "OperationFailed", "s3cr3t-error"),
     ):

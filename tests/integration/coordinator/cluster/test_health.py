@@ -106,7 +106,7 @@ async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Ru
         break_addon(running, "coredns", status, ready)
         (found,) = diagnosis.findings(await checked(running))
         assert (found.reason, found.severity) == expected
-        assert found.detail.endswith(LOG_LINE) == (found.reason == "AddonCrashLoop")
+        assert found.detail.endswith(f"{LOG_LINE}»") == (found.reason == "AddonCrashLoop")
         assert found.detail.isprintable()
         assert "pod-1" in found.command
 

@@ -12,7 +12,7 @@ from kubefort.model.status import Facts
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.api.permissions import OPERATOR_KINDS, role_for_operation, role_for_request
 from kubefort_coordinator.operations.registry import KINDS, PLANNERS
-from kubefort_coordinator.state.records import HostRecord, OperationRecord, Records, Settings
+from kubefort_coordinator.state.records import HostRecord, OperationRecord, Records, Settings, TokenRecord
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 TRUSTED = "example.com.node-restriction.kubernetes.io/pci"
@@ -53,6 +53,13 @@ def records(tmp_path_factory: pytest.TempPathFactory) -> Any:
         *((kind, {}, "admin") for kind in ("apply", "configure", "bootstrap", "adopt", "convert", "load-balancer")),
         *((kind, {}, "admin") for kind in ("rotate", "import-certificates", "etcd-restore", "store", "self-upgrade")),
         ("a-new-kind", {}, "admin"),
+        ("reboot", {"all": True}, "admin"),
+        ("upgrade", {"drain": {"onTimeout": "ignore", "timeoutS": 5}}, "operator"),
+        *(
+            (kind, {"drain": drain}, "admin")  # it would apply to the trusted hosts too
+            for kind in ("upgrade", "multi-minor-upgrade", "upgrade-component")
+            for drain in ({"onTimeout": "delete"}, {"deleteEmptydirData": True}, {"deleteUnmanagedPods": True})
+        ),
     ],
 )
 def test_role_for_operation(records: Records, kind: str, arguments: dict[str, Any], role: str) -> None:
@@ -84,3 +91,36 @@ def test_resuming_an_aborted_part_of_a_queue_needs_the_role_for_its_start(record
     for state, role in ((first, "admin"), (msgspec.structs.replace(first, status="succeeded"), "operator")):
         records.put_operation(OperationRecord(state, {}))
         assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == role
+
+
+def role_for(records: Records, request: Any) -> str:
+    method = f"/kubefort.v1.ControlService/{request.DESCRIPTOR.name.removesuffix('Request')}"
+    return role_for_request(method, request, records)
+
+
+@pytest.mark.parametrize("host", ["w", "cp", "trusted", "coordinator"])
+def test_reboot_needs_the_role_of_a_drain(records: Records, host: str) -> None:
+    drain = role_for_operation("drain", {"host": host}, records)
+    assert role_for_operation("reboot", {"hosts": ["w", host]}, records) == drain
+
+
+@pytest.mark.parametrize("host", ["w", "trusted"])
+def test_ignoring_checks_and_deleting_a_token_need_the_role_for_their_host(records: Records, host: str) -> None:
+    role = role_for_operation("join", {"host": host, "ignoredChecks": ["all"]}, records)
+    records.put_operation(OperationRecord(OperationState("restart-6", "restart", "", "failed", ()), {}, (host,)))
+    assert role_for(records, control_pb2.ResumeOperationRequest(id="restart-6")) == "operator"
+    assert role_for(records, control_pb2.ResumeOperationRequest(id="restart-6", ignored_checks=["all"])) == role
+    records.put_token(TokenRecord("abcdef", "", "worker", 1, 0.0, host=host))
+    assert role_for(records, control_pb2.DeleteTokenRequest(id="abcdef")) == role
+
+
+def test_interrupting_an_operation_needs_the_role_to_abort_it(records: Records) -> None:
+    start = control_pb2.StartOperationRequest(kind="reset", arguments=b'{"host": "w"}')
+    resume = control_pb2.ResumeOperationRequest(id="reset-7")
+    records.put_operation(OperationRecord(OperationState("reset-7", "reset", "", "failed", ()), {"host": "w"}, ("w",)))
+    for arguments, role in (({"host": "w"}, "operator"), ({"host": "w", "successor": "new"}, "admin")):
+        running = OperationState("reset-8", "reset", "", "running", ())
+        records.put_operation(OperationRecord(running, {**arguments}, ("w",)))
+        requests = (control_pb2.AbortOperationRequest(id="reset-8"), start, resume)
+        assert {role_for(records, each) for each in requests} == {role}
+    records.delete_operation("reset-8")
