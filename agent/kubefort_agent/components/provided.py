@@ -69,6 +69,17 @@ def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
             )
 
 
+def mirror_logins(cluster: Cluster) -> tuple[tuple[str, str, str], ...]:
+    """Return the value for Needs.mirror_logins."""
+    mirrors = {
+        host: each for name in cluster.registries for host, each in provided.mirror_logins(cluster, name).items()
+    }
+    return tuple(
+        (host, each.username, str(CACHE_DIRECTORY / provided.secret_name(each.password_file)))
+        for host, each in mirrors.items()
+    )
+
+
 def _login(registry: Registry) -> Insert:
     return Insert(provided.secret_name(registry.password_file), "basic", registry.username)
 
@@ -97,8 +108,7 @@ def _hosts_toml(cluster: Cluster, name: str, directory: Path) -> Iterator[str | 
         if parts.path.startswith("/v2/"):  # a project in a registry such as Harbor; containerd must not append /v2
             yield "override_path = true\n"
         yield from tls(parts.netloc)
-        mirror = cluster.registries.get(parts.netloc)
-        if mirror is not None and mirror.username:
+        if mirror := provided.mirror_logins(cluster, name).get(parts.netloc):
             yield from (f'\n[host."{url}".header]\nauthorization = "Basic ', _login(mirror), '"\n')
 
 

@@ -9,6 +9,7 @@ from kubefort.kubeadm.kubelet import chosen
 
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.kubelet import runtime_endpoint
+from kubefort_agent.components.provided import mirror_logins
 from kubefort_agent.host.containerd_merge import CNI_PLUGINS, Needs
 from kubefort_agent.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Resource, Unit
 
@@ -30,6 +31,7 @@ def containerd_needs(context: Context, sandbox_image: str = "") -> Needs:
         own_network=network != "external",
         oom_restricted=facts.oom_restricted,
         selinux=facts.selinux,
+        mirror_logins=mirror_logins(context.spec.cluster),
     )
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import json
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from kubefort_agent.host.containerd_config import CERTS, CONFIG_PATH, CRI, DROP_INS, IMAGES, RUNTIME, Config, Document
 from kubefort_agent.host.edits import Key, changed_keys, get, put
@@ -35,6 +35,7 @@ class Needs:
         cni_bin_dir: The directory of the pod network's plugins.
         own_network: Whether Kubefort installs the pod network, and so decides where its configuration is.
         oom_restricted: See HostFacts.
+        mirror_logins: (host, user name, file with the password) for each mirror that has credentials.
     """
 
     sandbox_image: str
@@ -43,6 +44,7 @@ class Needs:
     own_network: bool = True
     oom_restricted: bool = False
     selinux: bool = False
+    mirror_logins: tuple[tuple[str, str, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -53,11 +55,13 @@ class Surroundings:
         plugin_directories: The distribution's directories of CNI plugins.
         main: The main file as it is now, with the keys that Kubefort has added earlier.
         import_drop_ins: Whether DROP_INS can be imported without activating a file that the owner does not use.
+        passwords: The content of the password files that the host has fetched, by path.
     """
 
     plugin_directories: Sequence[str]
     main: Document
     import_drop_ins: bool
+    passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
 def merge(owners: Config, needs: Needs, host: Surroundings) -> Config:
@@ -72,6 +76,7 @@ def merge(owners: Config, needs: Needs, host: Surroundings) -> Config:
     _cni(config, needs, host.plugin_directories)
     if not config.value(CONFIG_PATH) and not legacy_registries(config):
         _set(config, CONFIG_PATH, CERTS)
+    _mirror_logins(config, needs, host.passwords)
     if needs.selinux:
         _set(config, ("enable_selinux",), True)
     if needs.oom_restricted:
@@ -134,6 +139,17 @@ def _runtimes(config: Config, systemd: bool) -> None:
     # With this key, the CRI plugin loads only for the removed runtime io.containerd.runtime.v1.linux.
     if config.value(("systemd_cgroup",)) and config.value((*RUNTIMES, default, "runtime_type")) == RUNC:
         _set(config, ("systemd_cgroup",), False)
+
+
+def _mirror_logins(config: Config, needs: Needs, passwords: Mapping[str, str]) -> None:
+    """Let containerd before 2.1 log in to a mirror's token server, to which it sends no header from hosts.toml.
+
+    Later releases do (containerd#11092), and will remove these keys.
+    """
+    for mirror, username, file in needs.mirror_logins if config.release < (2, 1) else ():
+        if file in passwords:
+            _set(config, ("registry", "configs", mirror, "auth", "username"), username)
+            _set(config, ("registry", "configs", mirror, "auth", "password"), passwords[file])
 
 
 def plugin_directories(config: Config) -> list[str]:

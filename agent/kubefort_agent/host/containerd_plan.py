@@ -14,7 +14,7 @@ from kubefort.system.process import run
 from kubefort_agent.host import containerd_config as reading
 from kubefort_agent.host.containerd_config import DROP_INS, Config, Document, Release
 from kubefort_agent.host.containerd_merge import Needs, Surroundings, conflicts, differences, merge
-from kubefort_agent.host.edits import Edits, local, read
+from kubefort_agent.host.edits import Edits, changed_keys, local, read
 from kubefort_agent.host.syntaxes import TOML
 
 PLUGIN_DIRECTORIES = ("/usr/lib/cni", "/usr/libexec/cni")
@@ -39,6 +39,11 @@ class Plan:
     @property
     def differences(self) -> tuple[str, ...]:
         return tuple(line for found, wanted in self.changed for line in differences(found, wanted))
+
+    def adds_password(self, document: Document) -> bool:
+        """Return whether one of the wanted files has a password that is not the owner's."""
+        owners = next(each for each in self.owners.documents if each.path == document.path)
+        return any(key[-1] == "password" for key in changed_keys(owners.data, document.data))
 
 
 def distribution_plugins(root: Path) -> list[str]:
@@ -65,7 +70,9 @@ def plan(root: Path, needs: Needs, version: str) -> Plan:
     documents = reading.load(root, command.config, text_of)
     main, owners = documents[0], owners_config(root, documents, reading.release_of(version))
     untouched = main.path not in edits.records and not any(local(root, DROP_INS).glob("*.toml"))
-    wanted = merge(owners, needs, Surroundings(distribution_plugins(root), main, untouched))
+    fetched = ((file, read(root, file)) for _, _, file in needs.mirror_logins)
+    passwords = {file: text.rstrip(b"\r\n").decode(errors="replace") for file, text in fetched if text is not None}
+    wanted = merge(owners, needs, Surroundings(distribution_plugins(root), main, untouched, passwords))
     found = [main if read(root, main.path) is not None else Document(main.path, {}), *documents[1:]]
     changed = tuple(pair for pair in zip(found, wanted.documents, strict=True) if any(differences(*pair)))
     return Plan(command.binary if version else "", edits, owners, wanted, changed)

@@ -102,6 +102,7 @@ class Record(msgspec.Struct, frozen=True):
         original: The owner's text; None if Kubefort created the file.
         written: The text with Kubefort's keys.
         replaced: The text that the edit replaced. The file still has this text if the agent died before writing it.
+        mode: The owner's mode. While `private` is set, the file lacks its permissions for other users.
         created: The directories that were created for the file, deepest first.
     """
 
@@ -110,6 +111,7 @@ class Record(msgspec.Struct, frozen=True):
     replaced: bytes | None = None
     mode: int = 0o644
     created: tuple[str, ...] = ()
+    private: bool = False
 
 
 class Edits:
@@ -158,15 +160,20 @@ class Edits:
         """Return the text that `write` would write."""
         return self._syntax.render(self.original(path) or b"", wanted)
 
-    def write(self, path: str, wanted: Data) -> None:
-        """Give the file the content `wanted`. Its comments, mode and owner are kept."""
+    def write(self, path: str, wanted: Data, *, private: bool = False) -> None:
+        """Give the file the content `wanted`. Its comments and owner are kept, and its mode unless it is `private`."""
         file, text, earlier = local(self._root, path), self.render(path, wanted), self.records.get(path)
-        mode = file.stat().st_mode & 0o7777 if file.exists() else earlier.mode if earlier else 0o644
+        was_private = earlier is not None and earlier.private
+        mode = file.stat().st_mode & 0o7777 if file.exists() and not was_private else earlier.mode if earlier else 0o644
         missing = tuple(str(each) for each in Path(path).parents if not local(self._root, str(each)).exists())
         created = earlier.created if earlier else missing
-        self.records[path] = Record(self.original(path), text, read(self._root, path), mode, created)
+        self.records[path] = Record(self.original(path), text, read(self._root, path), mode, created, private)
         files.write(self.path, encode(self.records), 0o600)
-        files.rewrite(file, text, mode)
+        if private and file.exists():
+            file.chmod(mode & 0o700)
+        files.rewrite(file, text, mode & 0o700 if private else mode)
+        if was_private and not private:
+            file.chmod(mode)
 
     def restore(self) -> None:
         """Remove Kubefort's keys from all files. A file that the owner has deleted or made invalid stays as it is."""
@@ -180,6 +187,8 @@ class Edits:
                 files.remove(file)
             elif read(self._root, path) not in (None, original):
                 files.rewrite(file, original)
+            if record.private and file.exists():
+                file.chmod(record.mode)
             for directory in record.created:
                 _remove_if_empty(local(self._root, directory))
         files.remove(self.path)

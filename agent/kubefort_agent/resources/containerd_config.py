@@ -67,7 +67,7 @@ class ContainerdConfig(Resource):
         await containerd_plan.validate(planned)
         files.write(host.path(RESTART_DUE), b"")
         for _, wanted in planned.changed:
-            planned.edits.write(wanted.path, wanted.data)
+            planned.edits.write(wanted.path, wanted.data, private=planned.adds_password(wanted))
         if self.bundled:
             forget_start(host, UNIT)
         else:

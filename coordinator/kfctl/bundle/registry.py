@@ -104,11 +104,14 @@ class _Manifest(msgspec.Struct, rename="camel"):
 
 
 class Registry:
-    """A client for the registry at a base URL, which may end in a path that precedes every repository."""
+    """A client for the registry at a base URL, which may end in a path that precedes every repository.
+
+    As in containerd's hosts.toml, that path may start with /v2.
+    """
 
     def __init__(self, base: str) -> None:
         parts = urllib.parse.urlsplit(base.rstrip("/"))
-        self._base, self._prefix = f"{parts.scheme}://{parts.netloc}", parts.path
+        self._base, self._prefix = f"{parts.scheme}://{parts.netloc}", re.sub(r"^/v2(?=/|$)", "", parts.path)
         self._host = "docker.io" if self._base == HUB else parts.netloc
         self._authorizations: dict[str, str] = {}  # origin → Authorization header
 

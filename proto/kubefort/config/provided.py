@@ -48,6 +48,19 @@ def errors(cluster: Cluster) -> Iterator[tuple[str, str]]:
         yield from ((f"proxy{field}", message) for field, message in _proxy(cluster.proxy))
 
 
+def warnings(cluster: Cluster) -> Iterator[tuple[str, str]]:
+    """Yield (cluster.yaml path, message) for each registry whose credentials take the place of its mirror's."""
+    for name, registry in cluster.registries.items():
+        only_login = registry == Registry(username=registry.username, password_file=registry.password_file)
+        source = DEFAULT_REGISTRY if only_login and DEFAULT_REGISTRY in cluster.registries else name
+        mirrors = provided.mirror_logins(cluster, source) if registry.username else {}
+        if name not in mirrors and (
+            others := [host for host, each in mirrors.items() if each.username != registry.username]
+        ):
+            problem = f"containerd also uses these credentials if {others[0]} asks for a token, as Harbor does"
+            yield f"registries.{name}.username", f"{problem}, and then skips that mirror; remove them in that case"
+
+
 def _file(file: HostFile, paths: Counter[str], cluster: Cluster) -> Iterator[tuple[str, str]]:
     path = PurePosixPath(file.path)
     managed = (*_MANAGED, *(f"/etc/containerd/certs.d/{name}" for name in cluster.registries))

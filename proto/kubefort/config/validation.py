@@ -129,6 +129,8 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     for name, settings in cluster.components.items():
         found += _component(name, settings)
     found += (Problem(path, message) for path, message in provided.errors(cluster))
+    if not any(each.path.startswith("registries.") for each in found):
+        found += (Problem(path, message, "warning") for path, message in provided.warnings(cluster))
     found += value_problems(cluster)
     # The profile's flags depend on the version.
     versioned = not any(each.severity == "error" and each.path == "kubernetesVersion" for each in found)

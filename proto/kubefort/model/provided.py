@@ -10,11 +10,12 @@ import re
 from collections.abc import Callable
 from pathlib import PurePosixPath
 from typing import TypeVar
+from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
 from kubefort.model import document
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostFile, Role
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostFile, Registry, Role
 
 C = TypeVar("C", bound=Cluster)
 
@@ -63,6 +64,12 @@ def sources(cluster: Cluster) -> tuple[str, ...]:
     found: dict[str, str] = {}
     with_sources(cluster, lambda source: found.setdefault(source, source))
     return tuple(found)
+
+
+def mirror_logins(cluster: Cluster, name: str) -> dict[str, Registry]:
+    """Return host → settings for those mirrors of the registry `name` that have credentials."""
+    hosts = (urlsplit(url).netloc for url in cluster.registries[name].mirrors)
+    return {host: found for host in hosts if (found := cluster.registries.get(host)) and found.username}
 
 
 def users(cluster: Cluster, file: HostFile) -> set[str]:

@@ -8,9 +8,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.model import health
 from kubefort.model.cluster import Registry
+from kubefort.model.provided import secret_name, with_sources
+from kubefort_agent.components import provided
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.runtime import containerd_needs
 from kubefort_agent.host import Host, facts
@@ -18,18 +21,29 @@ from kubefort_agent.host.containerd_config import CERTS, CONFIG, CRI, RUNTIME
 from kubefort_agent.host.containerd_merge import Needs
 from kubefort_agent.preflight.containerd import configuration
 from kubefort_agent.reconcile.containerdcheck import check_containerd
-from kubefort_agent.resources import ContainerdConfig, PluginLinks, Resource
+from kubefort_agent.resources import ContainerdConfig, PluginLinks, Resource, Secret
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 from tests.lab import archive
 from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
 from tests.support.agent.containerd import SUITES, RealContainerd
 from tests.support.agent.specs import make_cluster, make_spec
+from tests.support.servers.images import TAG, push
+from tests.support.servers.registry import KeyPair, docker_registry, token_registry
 
 CASES = {path.stem: path.read_text() for path in (Path(__file__).parents[2] / "data/containerd").glob("*.toml")}
 PASSWORD = "EXAMPLE-NOT-A-SECRET"
 DROP_IN = "/etc/containerd/conf.d/nvidia.toml"
 NEEDS = Needs("example.org/pause:1", systemd_cgroup=True, cni_bin_dir="/usr/lib/cni", oom_restricted=True)
 SPEC = make_spec()
+NATIVE = f"""version = 2
+[plugins."{CRI}".containerd]
+snapshotter = "native"
+[[plugins."io.containerd.transfer.v1.local".unpack_config]]
+platform = "linux"
+snapshotter = "native"
+"""
+"""A configuration that unpacks images on any file system."""
 
 
 @pytest.fixture(params=SUITES)
@@ -278,3 +292,33 @@ async def test_pod_network_finds_its_own_and_the_distributions_plugins(container
         await step.run(host)
     assert sorted(os.listdir(host.path("/opt/cni/bin"))) == ["calico", "portmap"]
     assert sorted(os.listdir(host.path("/usr/lib/cni"))) == ["loopback", "portmap"]
+
+
+async def test_image_is_pulled_from_a_mirror_that_asks_for_a_token(containerd: RealContainerd, tmp_path: Path) -> None:
+    containerd = RealContainerd(containerd.host, containerd.directory, containerd.release, loopback=True)
+    host, stored, storage = containerd.host, "stored:" + "a" * 32, tmp_path / "storage"
+    place(host, str(CACHE_DIRECTORY / secret_name(stored)), f"{PASSWORD}\n")
+    config = place(host, CONFIG, NATIVE)
+    with docker_registry(tmp_path, storage) as url:
+        push(url, "hub/library/app")
+    keys, login = KeyPair.generate(tmp_path), f"robot$puller:{PASSWORD}"
+    with token_registry(tmp_path, storage, keys, login, "hub/library/app") as url:
+        text = (Path(__file__).parents[2] / "data/cluster/token-mirror.cluster.yaml").read_text()
+        file, _ = loader.parse(text.replace("127.0.0.1:5001", url.removeprefix("http://")).encode(), "cluster.yaml")
+        cluster = msgspec.structs.replace(make_cluster(), registries=with_sources(file, lambda _: stored).registries)
+        context = Context(make_spec(cluster), await facts.gather(host.root))
+        for each in provided.resources(context):
+            if not isinstance(each, Secret):
+                await each.apply(host)
+        await converge(host, containerd_needs(context))
+        with containerd.running():
+            containerd.pull(f"docker.io/library/app:{TAG}")
+    has_password = PASSWORD in config.read_text()
+    assert (has_password, config.stat().st_mode & 0o777) == (
+        (False, 0o644) if containerd.release == "2.1" else (True, 0o600)
+    )
+    assert PASSWORD not in (containerd.directory / "containerd.log").read_text()
+    await converge(host)
+    assert (PASSWORD in config.read_text(), config.stat().st_mode & 0o777) == (False, 0o644)
+    await undo(host, await converge(host, containerd_needs(context)))
+    assert (config.read_text(), config.stat().st_mode & 0o777) == (NATIVE, 0o644)

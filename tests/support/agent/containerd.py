@@ -20,7 +20,7 @@ SUITES = {"1.6": "bookworm", "1.7": "trixie", "2.1": "forky"}
 
 _WRAPPER = """\
 #!/bin/sh
-PATH=/usr/sbin:/usr/bin exec /usr/bin/unshare --mount --net sh -ec '
+PATH=/usr/sbin:/usr/bin exec /usr/bin/unshare --mount {network} sh -ec '
 mount --bind {root} {root}
 mount --bind {binaries} {root}/mnt/binaries
 mount --bind {libraries} {root}/mnt/libraries
@@ -30,10 +30,13 @@ exec chroot {root} /mnt/libraries/{loader} --library-path /mnt/libraries /mnt/bi
 
 
 class RealContainerd:
-    """`containerd` and `ctr` in `directory`. They see the host's root as /, and use the C library of their suite."""
+    """`containerd` and `ctr` in `directory`. They see the host's root as /, and use the C library of their suite.
 
-    def __init__(self, host: Host, directory: Path, release: str) -> None:
-        self.host, self.directory = host, directory
+    They have no network unless `loopback` lets them reach the test's servers.
+    """
+
+    def __init__(self, host: Host, directory: Path, release: str, *, loopback: bool = False) -> None:
+        self.host, self.directory, self._network = host, directory, "" if loopback else "--net"
         for name in ("mnt/binaries", "mnt/libraries", "tmp", "proc", "sys", "dev"):
             host.path(name).mkdir(parents=True, exist_ok=True)
         self.install(release)
@@ -42,7 +45,12 @@ class RealContainerd:
         self.release = release
         self.package = debian.unpacked(SUITES[release], "containerd")
         libraries = next(debian.unpacked(SUITES[release], "libc6").rglob("libc.so.6")).parent
-        places = {"root": self.host.root, "binaries": self.package / "usr/bin", "libraries": libraries}
+        places = {
+            "root": self.host.root,
+            "binaries": self.package / "usr/bin",
+            "libraries": libraries,
+            "network": self._network,
+        }
         for name in ("containerd", "ctr"):
             script = self.directory / name
             script.write_text(_WRAPPER.format(name=name, loader=next(libraries.glob("ld-linux*")).name, **places))
@@ -72,10 +80,17 @@ class RealContainerd:
         try:
             options = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 200)]
             with grpc.insecure_channel(f"unix:{link}", options) as channel:
+                self._channel = channel
                 yield _cri_configuration(channel, log)
         finally:
             process.kill()
             process.wait()
+
+    def pull(self, image: str) -> None:
+        """Pull an image as the kubelet does, while `running`. Raises grpc.RpcError."""
+        spec = bytes((0x0A, len(image))) + image.encode()
+        call: Any = self._channel.unary_unary("/runtime.v1.ImageService/PullImage")
+        call(bytes((0x0A, len(spec))) + spec, timeout=60)
 
 
 def _cri_configuration(channel: grpc.Channel, log: Path) -> dict[str, Any]:

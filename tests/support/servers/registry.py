@@ -131,6 +131,23 @@ def serving(
 
 
 @contextlib.contextmanager
+def token_registry(directory: Path, storage: Path, keys: KeyPair, login: str, repository: str) -> Iterator[str]:
+    """Run a registry like Harbor, whose token server gives `login` (user:password) access to `repository`."""
+
+    def issue(request: Request) -> Reply:
+        if request.method != "GET":
+            return Reply(404)
+        if request.headers["Authorization"] != f"Basic {base64.b64encode(login.encode()).decode()}":
+            return Reply(401)
+        return Reply(body=json.dumps({"token": keys.token("backend", repository)}).encode())
+
+    with serving(issue) as issuer:
+        token = {"realm": issuer.url, "service": "backend", "issuer": "test", "rootcertbundle": str(keys.certificate)}
+        with docker_registry(directory, storage, auth={"token": token}) as url:
+            yield url
+
+
+@contextlib.contextmanager
 def docker_registry(directory: Path, storage: Path, **settings: Any) -> Iterator[str]:
     """Run a private docker-registry on a free port and yield its URL. `settings` are sections of its config.yml."""
     if shutil.which("docker-registry") is None:

@@ -28,7 +28,7 @@ from tests.support.netns.hosts import wait_for
 from tests.support.servers import mirror
 from tests.support.servers.images import TAG, assert_archive, image, push
 from tests.support.servers.processes import run_process
-from tests.support.servers.registry import KeyPair, Reply, Request, docker_registry, redirect, serving
+from tests.support.servers.registry import KeyPair, Reply, Request, docker_registry, redirect, serving, token_registry
 
 ETCD = f"registry.k8s.io/etcd:{TAG}"
 AUTH = base64.b64encode(b"alice:secret").decode()
@@ -139,6 +139,13 @@ def test_credentials_buy_a_token(
         with docker_registry(tmp_path, storage, auth={"token": token}) as url:
             save(tmp_path / ".docker/config.json", {"auths": {host_of(url): entry}})
             pull(url, tmp_path)
+
+
+@pytest.mark.parametrize("path", ["/other", "/v2/other"])
+def test_project_of_a_mirror_with_tokens(public: str, storage: Path, keys: KeyPair, tmp_path: Path, path: str) -> None:
+    with token_registry(tmp_path, storage, keys, "alice:secret", "other/etcd") as url:
+        save(tmp_path / ".docker/config.json", {"auths": {host_of(url): {"auth": AUTH}}})
+        pull(url + path, tmp_path)
 
 
 def test_credentials_do_not_follow_a_redirect(private: str, tmp_path: Path) -> None:

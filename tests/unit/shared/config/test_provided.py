@@ -91,3 +91,12 @@ def test_authentication_configuration_must_allow_the_health_checks(tmp_path: Pat
     for cluster, current in ((whole, None), (only_files, whole)):
         with pytest.raises(InvalidInput):
             provided.read(cluster, tmp_path, current)
+
+
+@pytest.mark.parametrize("mirrored", ["docker.io", "_default"])
+def test_credentials_that_displace_a_mirrors_are_a_warning(mirrored: str) -> None:
+    registries = {mirrored: Registry(("https://m.example",)), "m.example": Registry(username="a", password_file="a")}
+    assert [*provided.warnings(Cluster("v1.34.3", registries=registries))] == []
+    registries["docker.io"] = Registry(registries.get("docker.io", Registry()).mirrors, username="b", password_file="b")
+    found = provided.warnings(Cluster("v1.34.3", registries=registries))
+    assert [path for path, _ in found] == ["registries.docker.io.username"]
