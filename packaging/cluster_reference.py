@@ -85,7 +85,7 @@ DESCRIPTIONS = {
     },
     "failover": {
         "moveAfterSeconds": "How long a server may leave health checks unanswered before new connections go to a "
-        "server that answers, from 1 to 60. Its open connections continue.",
+        "server that answers, from 2 to 60. Its open connections continue.",
         "resetAfterSeconds": "How long a server may leave health checks unanswered before its open connections are "
         "reset, if another server answers. It also limits the wait for a "
         "[slow node](../concepts/service-addresses.md#when-a-node-is-slow) with Service addresses. More than "

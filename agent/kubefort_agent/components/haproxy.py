@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.cluster import Failover
 from kubefort.model.spec import Balancer
 from kubefort.system.paths import KUBERNETES, PKI
 
@@ -14,25 +15,35 @@ from kubefort_agent.components.component import Component, Context
 from kubefort_agent.resources import LiveFile
 
 CONFIG: Path = KUBERNETES / "haproxy/haproxy.cfg"
+_DEFAULTS = Failover()
 
-# If a server has just stopped, a new connection is retried on the next one at once. One /readyz status other than
-# 200 is enough, so a server that is shutting down is taken out while it still responds. If no server is
-# ready, as during an etcd leader election, all servers are used, because most requests still succeed.
+# If a server has just stopped, a new connection is retried on the next one at once. TCP keep-alive and tcp-ut close the
+# connections to a silent host after 6 s: the kernel of a host that is only busy still acknowledges.
 #
-# A server that responds with another status is only drained (L7OKC), and keeps its connections. One that does not
-# respond is down, and its connections are closed, because their watches would wait forever. The checks have their own
-# backend for the sake of a longer connect timeout, which includes their TLS handshake.
+# "checks" asks the API servers. A server that times out, or whose etcd does, is down. One that responds with another
+# error, for example because it is shutting down, is only drained (L7OKC). Neither closes a connection yet.
+#
+# A health check cannot depend on the other servers, but a frontend can. So "kube-apiserver" asks haproxy's own status
+# port what to do with each server, and says in a header which server it means and what state that server is in:
+#
+#   200  Use it. It is ready, or none is: during an etcd leader election, most requests still succeed.
+#   404  Send it no new connections, because another server is ready.
+#   503  The same, and it is down. After `fall` of these in a row, close its connections: watches would wait forever.
+#
+# The global maxconn leaves room for those requests. "unready" covers the moment between the answers for two servers.
 _CONFIG = """\
 # Written by Kubefort.
 global
     log stdout format raw daemon notice
-    maxconn 4000
+    maxconn 4100
     hard-stop-after 1h
 
 defaults
     log global
     mode tcp
     option tcpka
+    srvtcpka-idle 3s
+    srvtcpka-intvl 1s
     option redispatch 1
     retries 3
     timeout connect 500ms
@@ -42,24 +53,33 @@ defaults
 
 frontend kube-apiserver
     bind {listen}
+    maxconn 4000
     use_backend unready if {{ nbsrv(kube-apiserver) eq 0 }}
     default_backend kube-apiserver
 
 backend kube-apiserver
     balance leastconn
-    default-server on-marked-down shutdown-sessions
-{tracking}
+    option httpchk GET /verdict
+    http-check send-state
+    http-check disable-on-404
+    default-server tcp-ut 6s on-marked-down shutdown-sessions
+    default-server check addr 127.0.0.1 port {status} inter 500ms rise 1 fall {verdicts}
+{servers}
 
 backend checks
     timeout connect 2s
     option httpchk GET /readyz
+    http-check expect ! string [-]etcd
     http-check expect error-status L7OKC status 200
     default-server check check-ssl verify required ca-file {ca} verifyhost kubernetes
-    default-server inter 2s fastinter 200ms fall 2 rise 2
+    default-server inter 2s fastinter 200ms downinter 1s fall {timeouts} rise 2
 {servers}
+
+{ready}
 
 backend unready
     balance leastconn
+    default-server tcp-ut 6s
 {servers}
 
 frontend status
@@ -67,24 +87,41 @@ frontend status
     mode http
     timeout client 10s
     monitor-uri /healthz
+    acl verdict path /verdict
+    acl in-use req.fhdr(x-haproxy-server-state) -m beg UP
+    http-request return status 200 if verdict {{ nbsrv(checks) eq 0 }}
+{rules}
+    http-request return status 200 if verdict
     http-request use-service prometheus-exporter if {{ path /metrics }}
     stats enable
     stats uri /
 """
+# Only nbsrv() tells a drained server from a ready one, so each server also has a backend of its own.
+_READY = """\
+backend ready-{name}
+    server {name} {address} track checks/{name}"""
+_RULES = """\
+    acl for-{name} req.fhdr(x-haproxy-server-state) -m sub name=kube-apiserver/{name};
+    http-request return status 503 if verdict for-{name} !in-use !{{ srv_is_up(checks/{name}) }}
+    http-request return status 404 if verdict for-{name} {{ nbsrv(ready-{name}) eq 0 }}"""
 
 
 def component(context: Context) -> Component:
     """Build the host's haproxy. Its master process keeps running across reloads."""
-    return balancer("haproxy", context, settings(balancer_spec(context)), ("-W", "-db", "-f", str(CONFIG)), "SIGUSR1")
+    file = settings(balancer_spec(context), context.spec.cluster.failover)
+    return balancer("haproxy", context, file, ("-W", "-db", "-f", str(CONFIG)), "SIGUSR1")
 
 
-def settings(spec: Balancer) -> LiveFile:
+def settings(spec: Balancer, failover: Failover = _DEFAULTS) -> LiveFile:
     """Return haproxy.cfg. The server names appear in haproxy's statistics."""
     text = _CONFIG.format(
         listen=f"{address(spec)}:{spec.port}" + (" v4v6" if address(spec) == "::" else ""),
         ca=PKI / "ca.crt",
         servers="\n".join(f"    server {each} {host_port(each)}" for each in servers(spec)),
-        tracking="\n".join(f"    server {each} {host_port(each)} track checks/{each}" for each in servers(spec)),
+        ready="\n\n".join(_READY.format(name=each, address=host_port(each)) for each in servers(spec)),
+        rules="\n".join(_RULES.format(name=each) for each in servers(spec)),
+        timeouts=failover.move_after_seconds // 2,
+        verdicts=2 * (failover.reset_after_seconds - failover.move_after_seconds) + 1,
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "haproxy", signal.SIGUSR2)

@@ -16,6 +16,9 @@ from kubefort_agent.resources import LiveFile
 CONFIG: Path = KUBERNETES / "nginx/nginx.conf"
 
 # The stream module is built into the official image; distribution packages load it from modules-enabled.
+#
+# nginx has no active checks, and closes no open connection. It skips a server for 3 s after two failed attempts to
+# connect. If that happened to all servers, it would turn every client away, so each is also a backup without a limit.
 _CONFIG = """\
 # Written by Kubefort.
 include /etc/nginx/modules-enabled/*.conf;
@@ -34,6 +37,7 @@ stream {{
         zone kube-apiserver 64k;
         least_conn;
 {servers}
+{backups}
     }}
     server {{
         listen {listen} so_keepalive=on;
@@ -72,6 +76,7 @@ def settings(spec: Balancer) -> LiveFile:
     text = _CONFIG.format(
         listen=host_port(address(spec), spec.port),
         servers="\n".join(f"        server {host_port(each)} max_fails=2 fail_timeout=3s;" for each in servers(spec)),
+        backups="\n".join(f"        server {host_port(each)} max_fails=0 backup;" for each in servers(spec)),
         status=STATUS_PORT,
     )
     return LiveFile(CONFIG, text.encode(), "nginx", signal.SIGHUP)

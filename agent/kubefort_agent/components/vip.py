@@ -6,8 +6,10 @@ import contextlib
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port, local_api
+from kubefort.kubeadm.flags import CLIENT_PORT, loopback
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model import vip as vipfile
 from kubefort.model.cluster import VirtualIP
@@ -79,11 +81,30 @@ def vip_file(
 
 def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
     """Return a health check that follows the clients' path: through the load balancer, once clients use it."""
-    ca, digest = f"{PKI}/ca.crt", spec.secrets.get("pki/ca.crt", "")
-    if spec.balancer is None or spec.cluster.load_balancer not in BALANCERS:
-        return vipfile.VipHealth(url=f"{local_api(spec.node)}/readyz", ca_file=ca, ca_digest=digest)
-    url = f"https://{host_port(spec.node.address, spec.balancer.port)}/readyz"
-    return vipfile.VipHealth(url=url, ca_file=ca, ca_digest=digest, server_name="kubernetes", fall=BALANCED_FALL)
+    cluster = spec.cluster
+    move, reset = cluster.failover.move_after_seconds, cluster.failover.reset_after_seconds
+    own_etcd = not cluster.external_etcd and "etcd-servers" not in cluster.component("kube-apiserver").extra_args
+    direct = vipfile.VipHealth(
+        url=f"{local_api(spec.node)}/readyz",
+        ca_file=f"{PKI}/ca.crt",
+        ca_digest=spec.secrets.get("pki/ca.crt", ""),
+        move_after_s=move,
+        reset_after_s=reset,
+        etcd=(loopback(spec.node.address), CLIENT_PORT) if own_etcd else None,
+    )
+    if spec.balancer is None or cluster.load_balancer not in BALANCERS:
+        return direct
+    # The load balancer first gets the time to avoid a slow API server, and a retry must not wait long for that server.
+    return msgspec.structs.replace(
+        direct,
+        url=f"https://{host_port(spec.node.address, spec.balancer.port)}/readyz",
+        server_name="kubernetes",
+        retry_timeout_ms=2000,
+        fall=BALANCED_FALL,
+        move_after_s=2 * move,
+        reset_after_s=move + reset,
+        etcd=None,
+    )
 
 
 def vip_auth(spec: NodeSpec, secrets: dict[int, str]) -> vipfile.VipAuth:

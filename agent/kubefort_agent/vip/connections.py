@@ -3,6 +3,9 @@
 The holder tells the backups its connections (flow_messages.py). A new holder tickles their clients (tickle.py), and a
 former holder that is alive aborts its sockets. Nothing is reset until it is certain that the address has moved.
 
+During an open-ended drain (drain.py), the former holder tells the holder at every poll that it still serves. When it
+stops doing so, for whatever reason, the holder stops forwarding and tickles the clients.
+
 The sockets are polled when the event loop is awake anyway. Generators do long work a few milliseconds at a time.
 """
 
@@ -29,6 +32,7 @@ from kubefort_agent.vip.flow_messages import (
     MAX_PAYLOAD,
     ONLY_FLOWS,
     RENEW,
+    SERVING,
     SUBSCRIBE,
     KnownFlows,
     Message,
@@ -46,6 +50,9 @@ _ROUNDS_S = (0.0, 0.55, 1.1, 2.2, 5.0)
 _RENEW_S, _SILENCE_S, _REMEMBER_S = 2.0, 15.0, 60.0
 _LIST_EVERY_S, _LIST_AT_MOST_EVERY_S = 10.0, 0.3
 _MAX_SUBSCRIBERS = 16
+# About a second. Polls are counted instead of seconds, so that a stall of this host is not blamed on the other.
+_SILENT_POLLS = 10
+_IN_USE_EVERY_S = 1.0
 _FAILURES = {
     "listen": f"cannot listen on UDP port {CONNECTIONS_PORT}",
     "watch": "cannot watch for new connections",
@@ -71,7 +78,10 @@ class Connections:
         self._jobs: dict[str, Generator[object]] = {}
         self._problems: dict[str, str] = {}
         self._rounds: list[float] = []
-        self._held = False
+        self._held = self._forwarding = False
+        self._silent_polls: int | None = None
+        self._in_use_at = 0.0
+        self.holder_forwards = False
         # A killed process may have left sockets behind.
         self._has_sockets = True
         self._followed = b""
@@ -95,13 +105,15 @@ class Connections:
 
     def close(self) -> None:
         """Close the sockets when the router leaves the group. They are opened again when they are needed."""
+        if self._drain.open_ended:
+            self.end_drain()
         self.released()
         self._channel.close()
 
     def claimed(self, now: float) -> None:
         """Note that this host has added and announced the address."""
         self._held = self._has_sockets = True
-        self._followed = b""
+        self._followed, self._silent_polls = b"", None
         self._jobs.pop("reset", None)
         self._reconsider(now)
 
@@ -114,13 +126,19 @@ class Connections:
         """Note that this host is about to give up the address. With `reset`, another router has taken it."""
         if reset:
             self._reset_before_release()
-        self._held, self._rounds = False, []
+        self._held, self._forwarding, self._rounds = False, False, []
+        self._silent_polls = None
         self._settle_at = self._list_at = math.inf
         self._jobs.pop("tickle", None)
         self._tickler.close()
         while self._watches:
             with contextlib.closing(self._watches.pop()) as watch:
                 self._share(watch.read(_READ_LIMIT))
+
+    def end_drain(self) -> None:
+        """Reset the connections that this former holder still serves, so that their clients go to the holder."""
+        self._reset_before_release()
+        self._drain.stop_serving()
 
     def _reset_before_release(self) -> None:
         """Abort this host's connections while it still has the address, without which no reset can be sent."""
@@ -132,6 +150,7 @@ class Connections:
         """Note that the router `source` holds the address. Call this after the state machine's actions."""
         if source != self._followed or now - self._advertised > _SILENCE_S:
             self._followed, self._answered, self._renewed = source, now, 0.0
+            self.holder_forwards = False
         if now - self._renewed >= _RENEW_S:
             self._listen()
             self._channel.send(Message(RENEW if self._renewed else SUBSCRIBE, self._channel.codec.session), source)
@@ -146,6 +165,9 @@ class Connections:
             self._settle(now)
         if now - self._polled >= _POLL_EARLIEST_S:
             self._poll(now)
+        if self._forwarding and self._drain.deadline is None:
+            # The former holder resets what is left after a drain, but it may have failed. nft needs a moment.
+            self._forwarding, self._rounds = False, [now + delay for delay in _ROUNDS_S[1:]]
         if self._rounds and now >= self._rounds[0] and "tickle" not in self._jobs:
             # The first round is the one that clients wait for, so it sends half as many packets.
             quick = len(self._rounds) == len(_ROUNDS_S)
@@ -186,10 +208,8 @@ class Connections:
             with self._reporting("watch"):
                 self._watches.extend(map(tcp_table.NewConnections, self._addresses))
         self._poll(now)
-        self._rounds = [now + delay for delay in _ROUNDS_S]
-        if self._drain.deadline is not None:
-            # The former holder resets what is left after a drain, but it may have failed by then.
-            self._rounds = [now, *(self._drain.deadline + delay for delay in _ROUNDS_S[1:3])]
+        self._forwarding = self._drain.deadline is not None
+        self._rounds = [now] if self._forwarding else [now + delay for delay in _ROUNDS_S]
 
     def _listen(self) -> None:
         with self._reporting("listen"):
@@ -200,8 +220,13 @@ class Connections:
         for sender, message in self._channel.receive(_READ_LIMIT):
             if message.kind in (SUBSCRIBE, RENEW):
                 self._on_subscription(now, sender, message)
-            else:
+            elif message.kind != SERVING:
                 self._on_flows(now, sender, message)
+            elif self._held and sender == self._drain.old_master:
+                self._silent_polls = 0
+                self._drain.keep_forwarding(now)
+                self._known.keep(now, sender)
+        self._poll_drain(now)
         self._known.forget(now - _REMEMBER_S - self._config.drain_s)
         self._subscribers = {at: each for at, each in self._subscribers.items() if now - each.heard < _SILENCE_S}
         for watch in self._watches:
@@ -213,6 +238,22 @@ class Connections:
         if now >= max(self._list_at, self._listed + _LIST_AT_MOST_EVERY_S) and "list" not in self._jobs:
             self._listed, self._list_at = now, now + _LIST_EVERY_S if self._held else math.inf
             self._jobs["list"] = self._list()
+
+    def _poll_drain(self, now: float) -> None:
+        """Continue or end this host's side of an open-ended drain."""
+        if self._silent_polls is not None:
+            self._silent_polls += 1
+            if self._silent_polls > _SILENT_POLLS:
+                self._silent_polls = None
+                self._drain.stop_forwarding()
+        if not self._drain.open_ended or not self._followed:
+            return
+        self._channel.send(Message(SERVING, self._channel.codec.session), self._followed)
+        if now >= self._in_use_at:
+            self._in_use_at = now + _IN_USE_EVERY_S
+            with self._reporting("list"):
+                if not any(map(tcp_table.in_use, self._addresses)):
+                    self._drain.stop_serving()
 
     def _on_subscription(self, now: float, sender: bytes, message: Message) -> None:
         before = self._subscribers.get(sender)
@@ -229,11 +270,10 @@ class Connections:
         self._known.add(now, sender, message)
         if sender != self._followed:
             return
-        self._answered = now
+        self._answered, self.holder_forwards = now, message.kind == FLOWS
         if message.kind == ONLY_FLOWS and not self._held and self._drain.serves(now):
             # This was no planned move, but for example the end of a network partition.
-            self._reset_before_release()
-            self._drain.stop_serving()
+            self.end_drain()
 
     def _is_settled(self) -> bool:
         return self._held and self._settle_at == math.inf

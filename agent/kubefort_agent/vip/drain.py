@@ -1,8 +1,11 @@
-"""Drain connections after a planned move: the new master forwards them to the old master, which keeps serving them.
+"""Drain connections after a move: the new master forwards them to the old master, which keeps serving them.
 
 The old master keeps the VIP on its loopback interface, with a limited lifetime and without answering ARP for it. On the
 new master, nftables forwards a TCP packet for the VIP to the old master, unless its connection started after the move
 or has a local socket. The old master replies directly to the client.
+
+A drain ends after `drain_s`. After a move away from a slow server it is open-ended, because that server may recover and
+nobody has planned to stop it: connections.py keeps the drain going for as long as it has connections.
 
 Connections from the new master itself and from its pods cannot be forwarded, because the kernel drops replies whose
 source is a local address. connections.py resets them at once, and those that remain when the drain ends.
@@ -24,13 +27,14 @@ from kubefort.system import syscalls
 
 from kubefort_agent.vip.codec import pack, text
 from kubefort_agent.vip.netlink import Kernel
-from kubefort_agent.vip.realtime import log
+from kubefort_agent.vip.realtime import log, spawn
 
 TABLE = "kubefort_vip"
 NFT = ("/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft")
 # If this process does not remove the address, the kernel does so this many seconds after the drain ends.
 _GRACE_S = 5
-_PREPARED_S = 0.7
+# Renewing the address can block on the kernel's RTNL lock, so an open-ended drain rarely does that.
+_OPEN_ENDED_S = 3600
 _LOOPBACK = 1
 # This DSCP value marks forwarded packets, so that they cannot loop between two hosts.
 FORWARDED_DSCP = 63
@@ -88,9 +92,15 @@ class Drain:
         self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
         self._child = self._descriptor = -1
         self._serving_until = 0.0
+        self.open_ended = False
+        self.old_master = b""
         self.deadline: float | None = None
         missing = config.drain_s and not self._nft
         self.warning = "nft is not installed: open connections break when the VIP moves" if missing else ""
+
+    @property
+    def can_forward(self) -> bool:
+        return bool(self._nft and self._config.drain_s)
 
     def fileno(self) -> int:
         return self._descriptor
@@ -106,11 +116,15 @@ class Drain:
 
     def prepare(self, now: float, interface: str, old_master: bytes) -> bool:
         """Start to install the forwarding rules. Return False if this host cannot forward."""
-        if not self._nft or not self._config.drain_s:
+        if not self.can_forward:
             return False
         self._run(self._nft, "-f", "-", script=ruleset(self._config, interface, old_master))
-        self.deadline = now + self._config.drain_s
+        self.deadline, self.old_master = now + self._config.drain_s, old_master
         return self._child > 0
+
+    def keep_forwarding(self, now: float) -> None:
+        if self.deadline is not None:
+            self.deadline = now + self._config.drain_s
 
     def finish(self) -> None:
         """Reap the child process, and kill it if it is still running."""
@@ -129,16 +143,19 @@ class Drain:
     def timer(self, now: float) -> None:
         if self.deadline is not None and now >= self.deadline:
             self.stop_forwarding()
+        if self.open_ended and self._serving_until - now < _OPEN_ENDED_S / 2:
+            self.serve(now, self._config.interface, open_ended=True)
 
     def stop_forwarding(self) -> None:
         if self.deadline is not None:
-            self.deadline = None
+            self.deadline, self.old_master = None, b""
             self._run(self._nft, "-f", "-", script=delete_table(self._family))
 
-    def serve(self, now: float, interface: str) -> None:
+    def serve(self, now: float, interface: str, open_ended: bool = False) -> None:
         """Add the addresses to the loopback interface. Call this before removing them from `interface`."""
         if not self._config.drain_s:
             return
+        seconds = _OPEN_ENDED_S if open_ended else self._config.drain_s
         try:
             if self._family == "ip":
                 for name, value in (("arp_ignore", 1), ("arp_announce", 2)):
@@ -147,7 +164,7 @@ class Drain:
                         path.write_text(f"{value}\n")
             for cidr in self._cidrs:
                 host = ipaddress.ip_interface(cidr).ip
-                self._kernel.replace_address(_LOOPBACK, f"{host}/{host.max_prefixlen}", self._config.drain_s + _GRACE_S)
+                self._kernel.replace_address(_LOOPBACK, f"{host}/{host.max_prefixlen}", seconds + _GRACE_S)
             if self._family == "ip6":
                 # The kernel activates an IPv6 address asynchronously. Wait, because the caller removes the VIP next.
                 time.sleep(0.02)
@@ -156,16 +173,10 @@ class Drain:
             log(4, self.warning)
             self.stop_serving()
             return
-        self._serving_until = now + self._config.drain_s
-
-    def claimed(self, now: float) -> None:
-        """Stop serving. Also stop forwarding, unless `prepare` was called for this takeover and not an earlier one."""
-        self.stop_serving()
-        if self.deadline is not None and now - (self.deadline - self._config.drain_s) > _PREPARED_S:
-            self.stop_forwarding()
+        self._serving_until, self.open_ended = now + seconds, open_ended
 
     def stop_serving(self) -> None:
-        self._serving_until = 0.0
+        self._serving_until, self.open_ended = 0.0, False
         for cidr in self._cidrs:
             host = ipaddress.ip_interface(cidr).ip
             try:
@@ -195,7 +206,7 @@ class Drain:
         os.close(write)
         actions = [(os.POSIX_SPAWN_DUP2, read, 0), (os.POSIX_SPAWN_OPEN, 1, "/dev/null", os.O_WRONLY, 0)]
         try:
-            self._child = os.posix_spawn(argv[0], argv, {"PATH": ""}, file_actions=actions)
+            self._child = spawn(argv, actions)
             self._descriptor = syscalls.pidfd_open(self._child)
         except OSError as error:
             log(4, f"cannot run {argv[0]}: {error.strerror}")

@@ -11,16 +11,21 @@ from kubefort_agent.vip.realtime import log
 
 
 class Eligibility:
-    """Runs the health check and reports the result in `healthy`. See Probe for `deadline`, `fileno`, `wants_write`."""
+    """Runs the health check. See HealthState for the conclusions, and Probe for `deadline`, `fileno`, `wants_write`."""
 
     def __init__(self) -> None:
         self._probe: Probe | None = None
         self._state: HealthState | None = None
+        self._status = HealthStatus(healthy=True, reason="not checked")
         self.warning = ""
 
     @property
-    def healthy(self) -> bool:
-        return self._state is None or self._state.healthy
+    def down(self) -> bool:
+        return self._state is not None and self._state.down
+
+    @property
+    def slow(self) -> bool:
+        return not self._status.healthy and not self.down
 
     @property
     def deadline(self) -> float | None:
@@ -39,27 +44,38 @@ class Eligibility:
             self._probe.close()
         self._probe, self.warning = None, ""
         if settings is None:
-            self._state = None
+            self._state, self._status = None, HealthStatus(healthy=True, reason="not checked")
             return
-        previous, self._state = self._state, HealthState(settings.rise, settings.fall)
-        if previous is not None:
-            self._state.healthy, self._state.last = previous.healthy, previous.last
+        self._state = self._state or HealthState(settings)
+        self._state.settings = settings
         try:
             self._probe = Probe(settings, now)
         except (OSError, ssl.SSLError, ValueError) as error:
             self.warning = f"cannot run the health check: {error}"
             log(4, self.warning)
-            self._state.healthy = False
+            self._state.down = True
+        self._status = self._state.status(now)
 
     def step(self, now: float, ready: bool) -> str:
-        """Advance the health check. Return a message if the health state changed, otherwise an empty string."""
+        """Advance the health check. Return a message if `down` or `slow` changed, otherwise an empty string."""
         if self._probe is None or self._state is None:
             return ""
-        before = self._state.healthy
-        result = self._probe.step(now, ready)
-        if result is None or self._state.add(result) == before:
+        before = self.down, self.slow
+        if (result := self._probe.step(now, ready)) is not None:
+            self._state.add(now, result)
+        if self._probe.responded:
+            self._state.responded()
+        self._status = self._state.status(now)
+        if (self.down, self.slow) == before:
             return ""
-        return f"health check {'failed' if before else 'passed'}: {result.reason}"
+        what = "failed" if self.down else "is slow to pass" if self.slow else "passed"
+        return f"health check {what}: {self._status.reason}"
+
+    def hopeless(self, now: float) -> bool:
+        return self._state is not None and self._state.hopeless(now)
+
+    def patience(self, now: float, *, harmless: bool, returning: bool) -> float | None:
+        return self._state.patience(now, harmless=harmless, returning=returning) if self._state else None
 
     def status(self) -> HealthStatus:
-        return self._state.status() if self._state else HealthStatus(healthy=True, reason="not checked")
+        return self._status

@@ -23,8 +23,9 @@ from kubefort.model.vip import VipFile
 from kubefort_agent.vip.auth import AuthError, newer
 from kubefort_agent.vip.tickle import FLOW_SIZES
 
-SUBSCRIBE, RENEW, FLOWS, ONLY_FLOWS = 1, 2, 3, 4
-"""The kinds. SUBSCRIBE asks for a new list. ONLY_FLOWS also says that the holder forwards nothing to another host."""
+SUBSCRIBE, RENEW, SERVING, FLOWS, ONLY_FLOWS = 1, 2, 3, 4, 5
+"""The kinds. SUBSCRIBE asks for a new list. SERVING asks the holder to keep forwarding connections to the sender.
+ONLY_FLOWS also says that the holder forwards nothing to another host."""
 MAX_PAYLOAD = 1152
 """A multiple of both flow sizes that fits in IPv6's smallest MTU."""
 MAX_LISTED, MAX_ADDED = 32768, 8192
@@ -123,6 +124,11 @@ class KnownFlows:
             lists.list_id, lists.previous, lists.current = message.list_id, lists.current, {}
         if _count(lists.current) < MAX_LISTED + 2 * MAX_ADDED:
             lists.current.setdefault(message.flow_size, bytearray()).extend(message.flows)
+
+    def keep(self, now: float, sender: bytes) -> None:
+        """Note that a router still serves the flows in its list."""
+        if sender in self._senders:
+            self._senders[sender].heard = now
 
     def forget(self, before: float) -> None:
         """Drop the lists of the routers that have sent nothing since `before`."""

@@ -1,10 +1,12 @@
 """Check the health of the local API server with non-blocking HTTP GET requests over one keep-alive TLS connection.
 
-The health state has hysteresis. A failure's cause distinguishes a refused connection, a timeout and an HTTP error.
+A server is down if the evidence is conclusive: for example, it refuses connections or says that it is shutting down. A
+timeout, or an error that all API servers may share, is weaker evidence, and only makes the server slow.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import socket
@@ -16,6 +18,14 @@ from kubefort.model.vip import HealthStatus, VipHealth
 _URL = re.compile(r"(https?)://(\[[0-9a-fA-F:.]+\]|[^/:\[\]\s]+)(?::(\d+))?(/.*)?")
 _FAILED_CHECK = re.compile(r"^\[-\](\S+)", re.MULTILINE)
 _MAX_BYTES = 65536
+_STOPPING_OR_STARTING = ("shutdown", "poststarthook/")
+
+ETCD_LAG_S = 3.0
+"""How much later than another an API server may report that etcd has stalled.
+
+/readyz asks etcd once a second, waits 2 s for it, and repeats the last result meanwhile (newETCD3Check in
+k8s.io/apiserver). So a backup's passed checks prove nothing until the holder's have failed for this much longer.
+"""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -23,39 +33,66 @@ class Result(msgspec.Struct, frozen=True):
 
     cause: str
     reason: str
+    conclusive: bool = False
 
 
 class HealthState:
-    """The health state, with hysteresis.
+    """Concludes from the results whether the server is down, slow or healthy. Times are in seconds.
 
-    It becomes healthy after `rise` consecutive successes and unhealthy after `fall` consecutive failures. The very
-    first result applies immediately.
+    The server is `down` until its first success, and from `fall` conclusive failures until `rise` successes in a row.
     """
 
-    def __init__(self, rise: int, fall: int) -> None:
-        self._rise, self._fall = rise, fall
-        self._streak = 0
-        self.healthy = False
+    def __init__(self, settings: VipHealth) -> None:
+        self.settings = settings
+        self.down = True
         self.last = Result("unknown", "not checked yet")
         self.checks = self.failures = 0
+        self._streak = 0
+        self._passed_at = self._steady_since = 0.0
+        self._running = False
 
-    def add(self, result: Result) -> bool:
-        """Record a result and return whether the state is now healthy."""
-        good = not result.cause
+    def add(self, now: float, result: Result) -> None:
+        passed = not result.cause
         self.checks += 1
-        self.failures += not good
-        first, self.last = self.checks == 1, result
-        if good == self.healthy:
-            self._streak = 0
-        else:
-            self._streak += 1
-            if first or self._streak >= (self._rise if good else self._fall):
-                self.healthy, self._streak = good, 0
-        return self.healthy
+        self.failures += not passed
+        if passed:
+            self._steady_since = self._steady_since if self._passing(now) else now
+            self._passed_at, self._running = now, False
+        self.last = result
+        self._streak = self._streak + 1 if (passed if self.down else result.conclusive) else 0
+        if self._streak >= (self.settings.rise if self.down else self.settings.fall) or (passed and self.checks == 1):
+            self.down, self._streak = not passed, 0
 
-    def status(self) -> HealthStatus:
+    def responded(self) -> None:
+        """Note a sign of life during a failed check or after it. The server runs, so it may be waiting for etcd."""
+        self._running = True
+
+    def slow(self, now: float) -> bool:
+        """Return whether no check has passed for so long that new connections should go to a better server."""
+        return not self.down and now - self._passed_at >= self.settings.move_after_s + self._running * ETCD_LAG_S
+
+    def hopeless(self, now: float) -> bool:
+        """Return whether open connections will get no answer. A server that shuts down ends its own."""
+        return (self.down and self.last.cause != "http") or now - self._passed_at >= self.settings.reset_after_s
+
+    def patience(self, now: float, *, harmless: bool, returning: bool) -> float | None:
+        """Return how long a holder must have been slow before this host takes over, or None if it is no better.
+
+        `harmless` means that all open connections would continue. `returning` means that this host lost the address
+        for being slow, so it must pass its checks for longer, or the address could move back and forth.
+        """
+        move, reset = self.settings.move_after_s, self.settings.reset_after_s
+        steady = now - self._steady_since
+        if self.down or not self._passing(now) or steady < move:
+            return None
+        return 0.0 if harmless and (not returning or steady >= reset) else reset - move
+
+    def _passing(self, now: float) -> bool:
+        return not self.last.cause and now - self._passed_at <= self.settings.move_after_s / 2
+
+    def status(self, now: float) -> HealthStatus:
         return HealthStatus(
-            healthy=self.healthy,
+            healthy=not self.down and not self.slow(now),
             cause=self.last.cause,  # type: ignore[arg-type]
             reason=self.last.reason,
             checks=self.checks,
@@ -67,7 +104,8 @@ class Probe:
     """Runs the HTTP check periodically. Call `step` at `deadline`, or when `fileno` (-1 if idle) is ready.
 
     Wait for `fileno` to be writable if `wants_write` is true, otherwise readable. The constructor raises ValueError
-    for an invalid URL, and OSError or ssl.SSLError for an unusable CA file.
+    for an invalid URL, and OSError or ssl.SSLError for an unusable CA file. `responded` is true if the server has
+    completed a TLS handshake or sent an error since the last passed check.
     """
 
     def __init__(self, settings: VipHealth, now: float) -> None:
@@ -82,7 +120,9 @@ class Probe:
         )
         self._context = _context(settings.ca_file) if scheme == "https" else None
         self._server_name = settings.server_name or self._host
+        self._settings = settings
         self._interval, self._timeout = settings.interval_ms / 1000, settings.timeout_ms / 1000
+        self.responded = False
         self._socket: socket.socket | None = None
         self._phase = "idle"
         self._reused = False
@@ -103,7 +143,7 @@ class Probe:
             if now < self.deadline:
                 return None
             self._begin(now)
-        elif now >= self.deadline:
+        elif now >= self.deadline and not ready:
             what = "connection" if self._phase == "connecting" else "connected, but the response"
             return self._end(now, Result("hung", f"{what} timed out after {self._timeout * 1000:.0f} ms"))
         elif not ready:
@@ -115,9 +155,10 @@ class Probe:
         except ssl.SSLWantWriteError:
             self.wants_write = True
         except ssl.SSLCertVerificationError as error:
-            return self._end(now, Result("tls", f"cannot verify the server certificate: {error.verify_message}"))
+            reason = f"cannot verify the server certificate: {error.verify_message}"
+            return self._end(now, Result("tls", reason, conclusive=True))
         except ConnectionRefusedError:
-            return self._end(now, Result("refused", f"connection refused on port {self._port}"))
+            return self._end(now, Result("refused", f"connection refused on port {self._port}", conclusive=True))
         except OSError as error:
             return self._on_disconnect(now, error.strerror or str(error))
         return None
@@ -156,6 +197,7 @@ class Probe:
         if self._phase == "handshake":
             assert isinstance(self._socket, ssl.SSLSocket)
             self._socket.do_handshake()
+            self.responded = True
             self._phase = "sending"
         if self._phase == "sending":
             self._socket.send(self._request)
@@ -168,7 +210,7 @@ class Probe:
             self._received += data
             response = parse_response(self._received)
             if response is not None:
-                result = interpret_response(*response[:2])
+                result, self.responded = interpret_response(*response[:2]), True
                 # Reconnect after a failure: a load balancer may route the new connection to a healthy server.
                 return self._end(now, result, keep=response[2] and not result.cause)
             if len(self._received) > _MAX_BYTES:
@@ -182,13 +224,20 @@ class Probe:
             self._phase, self.deadline = "idle", now
             return None
         cause = "tls" if self._phase == "handshake" else "error"
-        return self._end(now, Result(cause, why))
+        return self._end(now, Result(cause, why, conclusive=True))
 
     def _end(self, now: float, result: Result, keep: bool = False) -> Result:
         if not keep:
             self._disconnect()
         self._phase = "idle"
         self.deadline = max(now, self._started + self._interval)
+        self._timeout = (self._settings.retry_timeout_ms if result.cause else self._settings.timeout_ms) / 1000
+        if not result.cause:
+            self.responded = False
+        elif not result.conclusive and self._settings.etcd is not None and _refuses(*self._settings.etcd):
+            # The API server would take seconds to say so again, and etcd has already been asked.
+            self._timeout = self._interval
+            return Result("refused", f"etcd refuses connections on port {self._settings.etcd[1]}", conclusive=True)
         return result
 
     def _disconnect(self) -> None:
@@ -222,9 +271,21 @@ def interpret_response(code: int, body: str) -> Result:
         return Result("", "HTTP 200")
     failed = _FAILED_CHECK.findall(body)
     if failed:
-        return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}")
+        conclusive = any(name.startswith(_STOPPING_OR_STARTING) for name in failed)
+        return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}", conclusive)
     hint = " (anonymous requests are not allowed)" if code in (401, 403) else ""
     return Result("http", f"HTTP {code}{hint}")
+
+
+def _refuses(address: str, port: int) -> bool:
+    """Return whether nothing listens on a port of this host. The kernel knows that before `connect` returns."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as attempt:
+            attempt.setblocking(False)
+            error = attempt.connect_ex((address, port))
+            return errno.ECONNREFUSED in (error, attempt.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
+    except OSError:
+        return False
 
 
 def _context(ca_file: str) -> ssl.SSLContext:

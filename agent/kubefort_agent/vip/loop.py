@@ -86,14 +86,16 @@ class Loop:
         self._group.ignored_vrid = vrid
 
     def step(self, now: float, ready: set[int]) -> None:
+        # Reap first: an advertisement can start another child process, whose descriptor gets the same number.
+        if exited := self._drain.fileno() in ready:
+            self._drain.finish()
         # Always read packets before the timer fires: those that arrived while this process was not scheduled count.
         due = self._machine.deadline is not None and now >= self._machine.deadline
         if self._sockets is not None and (due or self._sockets.fileno() in ready):
             self._read_packets(now, _ALL_PACKETS if due else _PACKET_BATCH)
         if self._detector is not None and self._detector.fileno() in ready:
             self._detector.read()
-        if self._drain.fileno() in ready:
-            self._drain.finish()
+        if exited and self._drain.fileno() < 0:
             self._perform(now, self._machine.prepared(now))
         self._on_machine_timer(now)
         if self._ownership is not None and self._ownership.fileno() in ready:
@@ -127,6 +129,9 @@ class Loop:
 
     def _read_packets(self, now: float, limit: int) -> None:
         assert self._sockets is not None
+        # A holder forwards to one host only. If it already does, only that host can take over without harm.
+        harmless = self._drain.can_forward and (self._drain.serves(now) or not self._connections.holder_forwards)
+        self._machine.patience = self._eligibility.patience(now, harmless=harmless, returning=self._drain.open_ended)
         for packet in self._sockets.receive(limit):
             received = self._group.receive(packet, now)
             if received is not None:
@@ -189,6 +194,7 @@ class Loop:
         if self._ownership is not None:
             self._ownership.timer(now)
         self._drain.timer(now)
+        self._end_useless_drain(now)
         self._connections.timer(now)
         if self._retry_at is not None and now >= self._retry_at:
             self._join_group(now)
@@ -201,6 +207,20 @@ class Loop:
                 self.reload(now)
         if now >= self._sequences.deadline:
             self._sequences.save(now, self._group.sequence, self._group.verifier)
+
+    def _end_useless_drain(self, now: float) -> None:
+        """Stop forwarding after a cancelled takeover. Stop serving if the holder answers and this host does not."""
+        machine, health = self._machine, self._config.health
+        if machine.state is not State.BACKUP or machine.preparing:
+            return
+        if not self._drain.serves(now):
+            self._drain.stop_forwarding()
+        elif self._drain.open_ended and health is not None and self._eligibility.hopeless(now):
+            holder_is_better = self._eligibility.down or now - machine.master_unwell_at >= health.move_after_s
+            if holder_is_better:
+                self._connections.end_drain()
+                reason = self._eligibility.status().reason
+                self._events.add("Unhealthy", f"reset the open connections to this host's server: {reason}")
 
     def _join_group(self, now: float) -> None:
         """Open the sockets and start as a backup. Retry later if the interface or the source address is missing."""
@@ -267,8 +287,11 @@ class Loop:
             elif isinstance(action, Claim):
                 try:
                     self._stop_detecting()
-                    self._drain.claimed(now)
+                    if not self._machine.predecessor:
+                        self._drain.stop_forwarding()
+                    # Keep the address on the loopback interface until it is on the other, or packets would be lost.
                     self._ownership.claim(now)
+                    self._drain.stop_serving()
                     self._connections.claimed(now)
                     self._machine.postpone(monotonic() - now)
                 except Unavailable as error:
@@ -280,7 +303,8 @@ class Loop:
             elif isinstance(action, Release):
                 self._connections.released(reset=contested and not action.drain)
                 if action.drain:
-                    self._drain.serve(now, self._config.interface)
+                    open_ended = self._machine.slow and not self._machine.stopping
+                    self._drain.serve(now, self._config.interface, open_ended)
                 else:
                     self._drain.stop_forwarding()
                 self._ownership.release()
@@ -329,15 +353,17 @@ class Loop:
         self._perform(now, self._machine.reconfigure(now, settings(config)))
         if config.health != old.health:
             self._eligibility.configure(config.health, now)
-            self._perform(now, self._machine.health(now, self._eligibility.healthy))
+            self._perform(now, self._machine.health(now, not self._eligibility.down, self._eligibility.slow))
         log(6, "configuration reloaded")
 
     def _check_health(self, now: float, ready: set[int]) -> None:
+        was_down = self._eligibility.down
         message = self._eligibility.step(now, self._eligibility.fileno() in ready)
         if message:
-            self._events.add("Healthy" if self._eligibility.healthy else "Unhealthy", message)
-            self._perform(now, self._machine.health(now, self._eligibility.healthy))
-            if self._config.interval_ms >= 100:  # Dropping the pages takes 8 ms.
+            self._events.add("Healthy" if self._eligibility.status().healthy else "Unhealthy", message)
+            self._perform(now, self._machine.health(now, not self._eligibility.down, self._eligibility.slow))
+            # Dropping the pages takes 8 ms. A host with a slow server may also be slow to read them back.
+            if self._config.interval_ms >= 100 and was_down and not self._eligibility.down:
                 # The TLS connection is kept alive, so the handshake code is not needed again soon.
                 realtime.drop_file_pages()
 

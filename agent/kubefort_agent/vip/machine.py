@@ -7,14 +7,16 @@
 It extends the RFC in these ways, and lets the backups take turns (turns.py):
 
 - An unhealthy router lowers its priority instead of leaving the group.
+- A router whose server is only slow lowers it less. A backup that is doing better takes over, with a drain.
 - In a planned handover, the master keeps the VIP until it receives an advertisement from its successor.
-- A master whose own timer fires too late releases the VIP first, and then listens for another master.
+- A master whose own timer fires far too late releases the VIP first, and then listens for another master.
 - A master steps down if a lower-priority master keeps ignoring its advertisements. That indicates one-way packet loss
   or rejected authentication.
 """
 
 from __future__ import annotations
 
+import math
 from enum import Enum
 
 import msgspec
@@ -26,6 +28,8 @@ from kubefort_agent.vip.codec import pack
 HEALTH_PENALTY = 100
 # The configured priorities in a group should be close together, so a gap this large means a failed health check.
 HEALTH_GAP = HEALTH_PENALTY // 2
+SLOW_PENALTY = 30
+SLOW_GAP = SLOW_PENALTY // 2
 TAKE_PRIORITY = 255
 MAX_IGNORED_ADVERTS = 8
 IGNORED_HOLD_S = 30.0
@@ -106,7 +110,15 @@ def settings(config: VipFile) -> Settings:
 
 
 class StateMachine:
-    """One virtual router. At `deadline`, first pass in all received advertisements, then call `timer`."""
+    """One virtual router. At `deadline`, first pass in all received advertisements, then call `timer`.
+
+    Attributes:
+        healthy: False if the server is down. A server that is only `slow` counts as healthy.
+        patience: How long a master must have been slow before this router takes over, or None for never. The caller
+            keeps it up to date.
+        predecessor: The live master for which this master prepared its takeover, or b"".
+        master_unwell_at: When this router last heard a master that was slow or unhealthy.
+    """
 
     # Each of these is set on entry to the state that uses it: by `startup`, `_become_master` or `_hand_over`.
     master_interval: float
@@ -118,11 +130,14 @@ class StateMachine:
     _ignored_since: float
     _offer_until: float
     _offer: Send
-    _predecessor: bytes
 
     def __init__(self, settings: Settings, healthy: bool) -> None:
         self.settings = settings
         self.healthy = healthy
+        self.slow = False
+        self.patience: float | None = None
+        self.predecessor = b""
+        self.master_unwell_at = -math.inf
         self.state = State.INITIALIZE
         self.deadline: float | None = None
         self.reason = "not started"
@@ -132,13 +147,19 @@ class StateMachine:
         self.stopping = False
         self._preparing: tuple[bytes, str] | None = None
         self._live_master: tuple[bytes, float] | None = None
+        self._slow_since = math.inf
+        self._relieving = False
         self._preempt_from = self._hold_until = self._ignored_until = self._take_until = 0.0
+
+    @property
+    def preparing(self) -> bool:
+        return self._preparing is not None
 
     def priority(self, now: float) -> int:
         """Return the priority that this router advertises at time `now`."""
         if now < self._take_until:
             return TAKE_PRIORITY
-        return self.settings.priority if self.healthy else max(1, self.settings.priority - HEALTH_PENALTY)
+        return max(1, self.settings.priority - (self.slow * SLOW_PENALTY if self.healthy else HEALTH_PENALTY))
 
     def skew_time(self, now: float) -> float:
         unit = self.master_interval if self.settings.version == 3 else 1.0
@@ -201,15 +222,16 @@ class StateMachine:
         self.settings = settings
         return self._advertise_if_master(now)
 
-    def health(self, now: float, healthy: bool) -> list[Action]:
-        if healthy == self.healthy:
+    def health(self, now: float, healthy: bool, slow: bool = False) -> list[Action]:
+        if (healthy, slow) == (self.healthy, self.slow):
             return []
-        self.healthy = healthy
+        self.healthy, self.slow = healthy, slow
         return self._advertise_if_master(now)
 
     def receive(self, now: float, source: bytes, priority: int, interval: float, offer: bool = False) -> list[Action]:
         """Handle a valid advertisement. `interval` is the sender's interval in seconds. See Send for `offer`."""
-        released = self.timer(now) if self._is_too_late(now) else []
+        # Backups take over 3 intervals after the last advertisement, which is 2 intervals after the deadline.
+        released = self._step_back(now) if self._is_late(now, 2) else []
         if self.state is State.BACKUP:
             return released + self._receive_as_backup(now, source, priority, interval, offer)
         if self.state is State.MASTER:
@@ -226,6 +248,9 @@ class StateMachine:
                 self._preparing = None
                 self.deadline = now + self.master_down_interval(now)
                 return []
+            if self._relieving:  # The slow master has gone silent, so there is nothing to forward.
+                self._preparing, self._relieving = None, False
+                self._live_master = None
             if self._preparing is not None:
                 return self._become_master(now, self._preparing[1])
             if late > self.master_interval / 8 and not self._grace_used and not self._master_is_alive(now):
@@ -237,11 +262,11 @@ class StateMachine:
             return self._take_over(
                 now, f"no advertisement from a master for {self.master_down_interval(now) * 1000:.0f} ms"
             )
-        if self._is_too_late(now):
-            self.late_timers += 1
-            return self._become_backup(
-                now, f"advertisement timer was {late * 1000:.0f} ms late, checking for another master"
-            )
+        # No advertisement was waiting, so the backups were probably held up too, as on a busy hypervisor. After a
+        # longer time they wait for a whole master down interval, and the host may have lost packets.
+        if self._is_late(now, 6):
+            return self._step_back(now)
+        self.late_timers += self._is_late(now, 2)
         if self.handing_over and now >= self._offer_until:
             if self.stopping:
                 return [Send(0), *self.leave("stopped, no backup took over")]
@@ -263,10 +288,18 @@ class StateMachine:
     def _receive_as_backup(
         self, now: float, source: bytes, priority: int, interval: float, offer: bool
     ) -> list[Action]:
+        slow = SLOW_GAP <= self.settings.priority - priority < HEALTH_GAP
+        self._slow_since = min(self._slow_since, now) if slow else math.inf
+        if self.settings.priority - priority >= SLOW_GAP:
+            self.master_unwell_at = now
         if self._preparing is not None and source == self._preparing[0]:
-            return []
+            if not self._relieving:
+                return []
+            if slow:  # A takeover without forwarding would break connections, so wait while the master is alive.
+                self.deadline = now + self.master_down_interval(now)
+                return []
         self._preparing = None
-        self._grace_used = False
+        self._grace_used = self._relieving = False
         if priority == 0:
             self._live_master = (source, now + OFFER_TIMEOUT_S) if offer else None
             # The master has announced that it is leaving, so do not extend the wait for it.
@@ -279,7 +312,7 @@ class StateMachine:
         if priority >= own or not self._preempts(now, priority):
             self.master_interval = interval
             self.deadline = now + self.master_down_interval(now) + turns.after_silence(own, priority, interval)
-            return []
+            return self._relieve(now, priority) if slow else []
         # Preempt the live master: let the master down timer expire, and do not extend it.
         self._grace_used = True
         if self._is_unhealthy(now, priority) and self.deadline is not None:
@@ -298,7 +331,7 @@ class StateMachine:
                 self.leave("stopped, handed over")
                 return [Release(drain=True)]
             return self._become_backup(now, "handed over", interval, drain=True)
-        if higher and source == self._predecessor and now - self._claimed_at < 2 * self.settings.interval:
+        if higher and source == self.predecessor and now - self._claimed_at < 2 * self.settings.interval:
             return []  # It crossed this router's first advertisement, on which the predecessor lets go.
         if higher:
             # A router that has only just claimed the VIP lost a race, and has nothing to drain.
@@ -320,11 +353,32 @@ class StateMachine:
             actions += self._advertise(now)
         return actions
 
-    def _is_too_late(self, now: float) -> bool:
-        # Backups take over 3 intervals after the last advertisement, which is 2 intervals after this deadline.
+    def _relieve(self, now: float, priority: int) -> list[Action]:
+        """Take over from a master whose server is slow, if this router is doing better and its turn has come."""
+        if self.patience is None or now < self._ignored_until:
+            return []
+        wait = self.patience + turns.after_slow_check(self.settings.priority, priority + SLOW_PENALTY)
+        if now - self._slow_since < wait:
+            return []
+        deadline = self.deadline
+        actions = self._take_over(now, "the master's server is slow, and this host's is not")
+        if self.preparing:
+            self._relieving, self.deadline = True, deadline
+        return actions
+
+    def _is_late(self, now: float, intervals: int) -> bool:
         if self.deadline is None or self.state is not State.MASTER or self.stopping:
             return False
-        return now - self.deadline >= 2 * self.settings.interval
+        return now - self.deadline >= intervals * self.settings.interval
+
+    def _step_back(self, now: float) -> list[Action]:
+        """Release the VIP and listen for another master, but not for as long as backups that were also held up."""
+        assert self.deadline is not None
+        self.late_timers += 1
+        reason = f"advertisement timer was {(now - self.deadline) * 1000:.0f} ms late, checking for another master"
+        actions = self._become_backup(now, reason)
+        self.deadline -= self.settings.interval / 2
+        return actions
 
     def _is_unhealthy(self, now: float, priority: int) -> bool:
         return self.healthy and self.priority(now) - priority >= HEALTH_GAP
@@ -355,7 +409,7 @@ class StateMachine:
         return self._live_master is not None and now <= self._live_master[1]
 
     def _become_master(self, now: float, reason: str) -> list[Action]:
-        self._predecessor = self._preparing[0] if self._preparing else b""
+        self.predecessor = self._preparing[0] if self._preparing else b""
         self._become(State.MASTER, reason)
         self._claimed_at, self._announced_at, self._ignored_count = now, now, 0
         # Claim before advertising, so that this host already serves the VIP when the old master releases it.
@@ -395,5 +449,6 @@ class StateMachine:
         if state is not self.state:
             self.transitions += 1
         self.state, self.reason = state, reason
-        self.handing_over = self._grace_used = False
+        self.handing_over = self._grace_used = self._relieving = False
+        self._slow_since = math.inf
         self._preparing = self._live_master = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import os
@@ -9,6 +10,9 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 _MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 _MADV_DONTNEED, _MADV_DONTNEED_LOCKED = 4, 24
@@ -83,6 +87,25 @@ def drop_file_pages() -> None:
 def schedule() -> None:
     """Enable real-time scheduling for this thread, but not for its children. Raises OSError if it is denied."""
     os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(_PRIORITY))
+
+
+def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]]) -> int:
+    """Start a program with an empty PATH and the highest normal priority, and return its PID. Raises OSError.
+
+    posix_spawn blocks until the child has run as far as exec. A busy host delays that without real-time scheduling.
+    """
+    start = partial(os.posix_spawn, argv[0], list(argv), {"PATH": ""}, file_actions=file_actions)
+    if os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK != os.SCHED_FIFO:
+        return start()
+    os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(_PRIORITY))
+    try:
+        child = start(scheduler=(os.SCHED_FIFO, os.sched_param(1)))
+    finally:
+        schedule()
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(child, os.SCHED_OTHER, os.sched_param(0))
+        os.setpriority(os.PRIO_PROCESS, child, -20)
+    return child
 
 
 def notify(message: str) -> None:

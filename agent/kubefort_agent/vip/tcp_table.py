@@ -5,6 +5,7 @@ The generators do one short, non-blocking step at a time, so the caller can stop
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -32,6 +33,12 @@ def flows(address: bytes) -> Generator[bytes]:
         client = found[20:24] if family == socket.AF_INET else found[36 - len(address) : 36]
         if client != address:
             yield address + client + found[:4]
+
+
+def in_use(address: bytes) -> bool:
+    """Return whether a packed local address has a connection. Raises OSError if the kernel cannot list them."""
+    with contextlib.closing(_sockets(address)) as found:
+        return next(found, None) is not None
 
 
 def reset(address: bytes) -> Generator[int]:

@@ -26,3 +26,8 @@ def after_silence(own: int, master: int, interval: float) -> float:
 def after_failed_check(own: int, master: int, interval: float) -> float:
     """Return how long to wait, besides the skew time, after a master with this configured priority became unhealthy."""
     return interval + _turn(own, master) * interval / 4
+
+
+def after_slow_check(own: int, master: int) -> float:
+    """Return how long to wait for the earlier backups to relieve a slow master. Each must first set up forwarding."""
+    return _turn(own, master) * 0.2

@@ -229,8 +229,8 @@ def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
 
 def _failover(failover: Failover) -> Iterator[Problem]:
     move, reset = failover.move_after_seconds, failover.reset_after_seconds
-    if not 1 <= move <= 60:
-        yield Problem("failover.moveAfterSeconds", f"{move} must be between 1 and 60")
+    if not 2 <= move <= 60:
+        yield Problem("failover.moveAfterSeconds", f"{move} must be between 2 and 60")
     elif not move < reset <= 300:
         yield Problem("failover.resetAfterSeconds", f"{reset} must be above moveAfterSeconds ({move}) and at most 300")
 

@@ -78,8 +78,12 @@ class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
         ca_file: If empty, the server certificate is not verified, which is safe only on loopback.
         ca_digest: `ca_file` is reloaded when this changes.
         server_name: The name to expect in the certificate, if it is not the URL's host.
-        rise: The number of consecutive successes that make the host healthy.
-        fall: The number of consecutive failures that make the host unhealthy.
+        timeout_ms: How long a check waits if the previous one passed.
+        retry_timeout_ms: How long a check waits if the previous one failed. It uses a new connection.
+        rise: The number of consecutive successes after which a server is no longer down.
+        fall: The number of consecutive failures, such as refused connections, after which a server is down.
+        move_after_s: See kubefort.model.cluster.Failover, also for `reset_after_s`.
+        etcd: The address and port of the server's only etcd member, if that runs on this host.
     """
 
     url: str
@@ -88,8 +92,12 @@ class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     server_name: str = ""
     interval_ms: int = 500
     timeout_ms: int = 1000
+    retry_timeout_ms: int = 10_000
     rise: int = 2
     fall: int = 2
+    move_after_s: float = 3.0
+    reset_after_s: float = 10.0
+    etcd: tuple[str, int] | None = None
 
     def __post_init__(self) -> None:
         _require(
@@ -97,6 +105,11 @@ class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
         )
         _require(50 <= self.interval_ms <= 60_000, "health interval_ms must be between 50 and 60000")
         _require(50 <= self.timeout_ms <= 60_000, "health timeout_ms must be between 50 and 60000")
+        _require(50 <= self.retry_timeout_ms <= 60_000, "health retry_timeout_ms must be between 50 and 60000")
+        _require(0 < self.move_after_s <= self.reset_after_s, "health move_after_s must be between 0 and reset_after_s")
+        if self.etcd is not None:
+            ipaddress.ip_address(self.etcd[0])
+            _require(1 <= self.etcd[1] <= 65535, "the port of health etcd must be between 1 and 65535")
         _require(1 <= self.rise <= 100 and 1 <= self.fall <= 100, "health rise and fall must be between 1 and 100")
 
 
@@ -138,7 +151,7 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
             the advertisement interval is one second.
         hold_s: How long after a planned move the previous holder does not take the address back.
         drain_s: How long the previous holder keeps serving existing connections, which the new holder forwards to it
-            with `nft`. With 0, connections break at the move.
+            with `nft`. With 0, connections break at the move. After a move away from a slow server, there is no limit.
         extra_addresses: Addresses that move with the virtual IP but are not advertised. `routes` also move with it.
     """
 

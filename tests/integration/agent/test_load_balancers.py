@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
+import re
 import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+import urllib.request
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from kubefort.model.cluster import Failover
 from kubefort.model.spec import Balancer, BalancerKind
+from kubefort_agent.components.balancer import STATUS_PORT
 from kubefort_agent.components.haproxy import settings as haproxy_settings
 from kubefort_agent.components.nginx import settings as nginx_settings
 from kubefort_agent.host import Host
@@ -24,8 +29,9 @@ ONE, TWO = "127.77.0.1", "127.77.0.2"
 PORT = 18443
 USER = "nobody"  # glossary: allow
 SHUTDOWN_DELAY = 3.0
+PAST_THE_RESET = 4.0
 KINDS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
-SETTINGS = {"haproxy": haproxy_settings, "nginx": nginx_settings}
+SETTINGS: dict[str, Callable[[Balancer], LiveFile]] = {"haproxy": haproxy_settings, "nginx": nginx_settings}
 SETTINGS_TESTED = (
     Balancer("haproxy", 8443, ("10.0.0.1", "10.0.0.2", "10.0.0.3")),
     Balancer("haproxy", 8443, ("fd00::1", "fd00::2")),
@@ -161,23 +167,70 @@ def test_all_servers_are_used_if_none_is_ready(haproxy: Crowd, servers: dict[str
     assert haproxy.only(ONE, TWO)
 
 
-def test_connections_are_closed_if_an_api_server_hangs_but_not_if_it_is_unready(
-    directory: Path, servers: dict[str, Server]
-) -> None:
+@pytest.fixture
+def watch(directory: Path, servers: dict[str, Server]) -> Iterator[http.client.HTTPSConnection]:
+    """An open connection through a haproxy that finds a fault in 0.4 s, and closes connections 2.5 s later."""
     path = directory / "haproxy.cfg"
-    settings = text("haproxy", Balancer("haproxy", PORT, (ONE, TWO)), directory)
-    path.write_bytes(settings.replace(b"inter 2s", b"inter 500ms"))
+    content = haproxy_settings(Balancer("haproxy", PORT, (ONE, TWO)), Failover(2, 4)).content
+    path.write_bytes(re.sub(rb"\b[12]s\b", b"200ms", content).replace(b"/etc/kubernetes/pki", bytes(directory)))
     with subprocess.Popen(arguments("haproxy", path), user=USER, cwd="/") as running:
         try:
             until("haproxy serves", lambda: answers(directory), 20)
-            watch = connect(PORT, directory)
-            used = servers[who(watch)]
-            used.ready = False
-            with Crowd(PORT, directory) as crowd:
-                until("it gets no new connections", lambda: crowd.only(*{ONE, TWO} - {used.address}), 20)
-            assert who(watch) == used.address
-            used.frozen = True
-            with contextlib.suppress(ConnectionResetError):
-                assert watch.sock.recv(1) == b""
+            with contextlib.closing(connect(PORT, directory)) as connection:
+                yield connection
         finally:
             running.terminate()
+
+
+def stall(server: Server, fault: str, stalled: bool = True) -> None:
+    server.failing = fault
+    server.ready, server.frozen = not stalled, stalled and fault == "frozen"
+
+
+def wait_until_avoided(server: Server, directory: Path) -> None:
+    def avoided() -> bool:
+        with urllib.request.urlopen(f"http://127.0.0.1:{STATUS_PORT}/;csv", timeout=10) as page:
+            rows = [line.split(",") for line in page.read().decode().splitlines()]
+        return any(row[:2] == ["kube-apiserver", server.address] and row[17].startswith("NOLB") for row in rows)
+
+    until("haproxy avoids the server", avoided, 20, interval=0.05)
+    # With one connection to each server, leastconn would use the slow one again.
+    with contextlib.closing(connect(PORT, directory)) as one, contextlib.closing(connect(PORT, directory)) as two:
+        assert server.address not in (who(one), who(two))
+
+
+@pytest.mark.parametrize("fault", ["frozen", "etcd"])
+def test_slow_server_loses_new_connections_first_and_open_ones_later(
+    watch: http.client.HTTPSConnection, servers: dict[str, Server], directory: Path, fault: str
+) -> None:
+    used = servers[who(watch)]
+    stall(used, fault)
+    wait_until_avoided(used, directory)
+    stall(used, fault, stalled=False)
+    assert who(watch) == used.address
+    stall(used, fault)
+    with contextlib.suppress(ConnectionResetError):
+        assert watch.sock.recv(1) == b""
+
+
+def test_server_that_shuts_down_keeps_its_connections(
+    watch: http.client.HTTPSConnection, servers: dict[str, Server], directory: Path
+) -> None:
+    used = servers[who(watch)]
+    stall(used, "shutdown")
+    wait_until_avoided(used, directory)
+    time.sleep(PAST_THE_RESET)
+    assert who(watch) == used.address
+
+
+@pytest.mark.parametrize("fault", ["frozen", "etcd"])
+def test_no_connection_is_closed_if_all_servers_stall_and_recover_at_different_times(
+    watch: http.client.HTTPSConnection, servers: dict[str, Server], fault: str
+) -> None:
+    used = servers[who(watch)]
+    other = next(each for each in servers.values() if each is not used)
+    for server, stalled, seconds in ((used, True, 0.7), (other, True, PAST_THE_RESET), (other, False, 0.7)):
+        stall(server, fault, stalled)
+        time.sleep(seconds)
+    stall(used, fault, stalled=False)
+    assert who(watch) == used.address

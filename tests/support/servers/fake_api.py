@@ -28,7 +28,7 @@ def ca(directory: Path) -> CertificateAuthority:
 class Server(http.server.ThreadingHTTPServer):
     """A server at `address`. If `ready` is false, /readyz returns 500 but other requests still succeed.
 
-    If `frozen` is true, it accepts connections but responds to no request.
+    `failing` is the check that it then names. If `frozen` is true, it accepts connections but responds to no request.
     """
 
     daemon_threads = True
@@ -37,6 +37,7 @@ class Server(http.server.ThreadingHTTPServer):
     def __init__(self, address: str, directory: Path) -> None:
         super().__init__((address, API_PORT), Handler)
         self.ready = True
+        self.failing = "shutdown"
         self.frozen = False
         self.address = address
         signer = ca(directory)
@@ -72,8 +73,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         while self.server.frozen:
             time.sleep(0.05)
-        body = self.server.address.encode()
-        self.send_response(200 if self.server.ready or self.path != "/readyz" else 500)
+        good = self.server.ready or self.path != "/readyz"
+        body = (self.server.address if good else f"[+]ping ok\n[-]{self.server.failing} failed\n").encode()
+        self.send_response(200 if good else 500)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

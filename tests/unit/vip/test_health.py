@@ -26,8 +26,12 @@ NOT_READY = (
 
 def states_after(state: HealthState, results: str) -> str:
     """Return the health state after each of `results`, with + for healthy and - for unhealthy."""
-    causes = {"+": Result("", ""), "-": Result("refused", "")}
-    return "".join("+" if state.add(causes[result]) else "-" for result in results)
+    causes = {"+": Result("", ""), "-": Result("refused", "", conclusive=True), "?": Result("hung", "")}
+    states = ""
+    for result in results:
+        state.add(0.0, causes[result])
+        states += "-" if state.down else "+"
+    return states
 
 
 @pytest.mark.parametrize(
@@ -39,16 +43,18 @@ def states_after(state: HealthState, results: str) -> str:
         ("+--", "++-"),
         ("+--+-++", "++----+"),
         ("-++", "--+"),
+        ("+????", "+++++"),
+        ("+--??+", "++----"),
     ],
 )
 def test_state_changes_after_two_consecutive_results(results: str, expected: str) -> None:
-    assert states_after(HealthState(2, 2), results) == expected
+    assert states_after(HealthState(VipHealth(url="http://a")), results) == expected
 
 
 def test_status_counts_checks_and_failures() -> None:
-    state = HealthState(1, 1)
+    state = HealthState(VipHealth(url="http://a"))
     states_after(state, "+--")
-    status = state.status()
+    status = state.status(0.0)
     assert (status.healthy, status.cause, status.checks, status.failures) == (False, "refused", 3, 2)
 
 
@@ -75,6 +81,20 @@ def test_result_explains_the_readyz_response() -> None:
     )
     assert "anonymous" in interpret_response(401, "").reason
     assert interpret_response(503, "").cause == "http"
+
+
+@pytest.mark.parametrize(
+    ("code", "body", "conclusive"),
+    [
+        (500, "[-]etcd failed\n[-]etcd-readiness failed\n", False),
+        (500, "[-]kms-providers failed\n", False),
+        (429, "", False),
+        (500, "[-]etcd failed\n[-]shutdown failed\n", True),
+        (500, "[-]poststarthook/rbac/bootstrap-roles failed\n", True),
+    ],
+)
+def test_only_a_server_that_stops_or_starts_fails_conclusively(code: int, body: str, conclusive: bool) -> None:
+    assert interpret_response(code, body).conclusive == conclusive
 
 
 @contextmanager
@@ -149,6 +169,18 @@ def test_refused_connection_and_timeout_have_different_causes() -> None:
     assert result is not None
     assert (result.cause, "response" in result.reason) == ("hung", True)
     assert check(probe_for(port), 0.0).cause == "refused"
+
+
+def test_error_is_conclusive_if_the_local_etcd_is_dead() -> None:
+    def handle(connection: socket.socket) -> None:
+        connection.recv(1000)
+        connection.sendall(NOT_READY)
+
+    with server(handle) as port:
+        with socket.create_server(("127.0.0.1", 0)) as etcd:
+            probe = Probe(VipHealth(url=f"http://127.0.0.1:{port}/readyz", etcd=etcd.getsockname()), 0.0)
+            assert (check(probe, 0.0).conclusive, probe.responded) == (False, True)
+        assert check(probe, 1.0).conclusive
 
 
 @pytest.mark.parametrize("url", ["https://", "https://a b/", "http://host:port/"])

@@ -119,10 +119,17 @@ def test_advertisement_schedule_does_not_drift() -> None:
     assert router.deadline == pytest.approx(first + 100 * I)
 
 
-def test_master_with_a_late_timer_releases_the_vip() -> None:
+def test_late_master_keeps_the_vip_if_no_other_router_has_advertised() -> None:
     router = master(254)
     assert router.deadline is not None
-    assert router.timer(router.deadline + 2.1 * I) == [Release()]
+    assert router.timer(router.deadline + 5.9 * I) == [Send(254)]
+    assert (router.state, router.late_timers) == (State.MASTER, 1)
+
+
+def test_very_late_master_releases_the_vip() -> None:
+    router = master(254)
+    assert router.deadline is not None
+    assert router.timer(router.deadline + 6.1 * I) == [Release()]
     assert router.state is State.BACKUP
     assert router.late_timers == 1
 

@@ -143,8 +143,8 @@ def test_preempted_master_adopts_the_new_interval_and_late_master_keeps_its_own(
     router, other = master(253), master(253)
     router.receive(0.35, B, 254, 1.0)
     assert router.deadline == pytest.approx(0.35 + 3.0 + 3 / 256)
-    other.timer(1.0)
-    assert other.deadline == pytest.approx(1.0 + 3 * I + 3 / 256 * I)
+    other.timer(2.0)
+    assert other.deadline == pytest.approx(2.0 + 2.5 * I + 3 / 256 * I)
 
 
 def test_suspend_during_preparation_cancels_the_takeover() -> None:

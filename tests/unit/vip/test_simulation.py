@@ -87,6 +87,7 @@ class Simulation:
         """Deliver an advertisement. An empty `source` means instead that a Prepare action has finished."""
         if not source:
             return machine.prepared(self.now)
+        machine.patience = 0.0 if machine.healthy and not machine.slow else None
         return machine.receive(self.now, source, sent.priority, INTERVAL, sent.offer)
 
     def masters(self) -> list[bytes]:
@@ -135,6 +136,7 @@ class Simulation:
         elif host.alive and not host.frozen:
             acts = (
                 lambda: machine.health(self.now, not machine.healthy),
+                lambda: machine.health(self.now, True, not machine.slow),
                 lambda: machine.move(self.now, self.random.choice((None, other if other != address else None))),
                 lambda: machine.take(self.now, 2.0),
                 lambda: machine.release(self.now, 1.0),

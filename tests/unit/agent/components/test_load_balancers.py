@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import ComponentSettings, LoadBalancer, RunMode
+from kubefort.model.cluster import ComponentSettings, Failover, LoadBalancer, RunMode
 from kubefort.model.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec
 from kubefort_agent.components import Context, component
 from kubefort_agent.components.kubelet import api_server
@@ -124,6 +124,16 @@ def test_vip_health_check_follows_the_client_path() -> None:
     assert vip_health(used).url == "https://10.30.0.11:8443/readyz"
     assert vip_health(used).server_name == "kubernetes"
     assert vip_health(starting).url == "https://10.30.0.11:6443/readyz"
+
+
+def test_failover_settings_reach_the_checks_without_a_restart() -> None:
+    before = spec()
+    after = msgspec.structs.replace(before, cluster=msgspec.structs.replace(before.cluster, failover=Failover(5, 20)))
+    (old, *runs), (new, *still) = (balancing(each) for each in (before, after))
+    assert (old != new, runs == still) == (True, True)
+    direct, balanced = vip_health(msgspec.structs.replace(after, balancer=None)), vip_health(after)
+    assert (direct.move_after_s, direct.reset_after_s, direct.etcd) == (5, 20, ("127.0.0.1", 2379))
+    assert (balanced.move_after_s, balanced.reset_after_s, balanced.etcd) == (10, 25, None)
 
 
 @pytest.mark.parametrize(("stage", "asked"), [("etcd", False), ("control-plane", True), ("node", True)])

@@ -39,7 +39,7 @@ SETTINGS = [
     ({"vip": VirtualIP("10.0.0.9", interval_ms=15)}, "error: vip.intervalMs: 15 "),
     ({"vip": VirtualIP("10.0.0.9", interval_ms=40960)}, "error: vip.intervalMs: 40960"),
     ({"vip": VirtualIP("10.0.0.9", interface="a/b")}, 'error: vip.interface: "a/b"'),
-    ({"failover": Failover(0, 10)}, "error: failover.moveAfterSeconds: 0 "),
+    ({"failover": Failover(1, 10)}, "error: failover.moveAfterSeconds: 1 "),
     ({"failover": Failover(10, 10)}, "error: failover.resetAfterSeconds: 10 must be above"),
     ({"failover": Failover(3, 301)}, "error: failover.resetAfterSeconds: 301 "),
     ({"pod_subnets": ()}, "error: podSubnets: at least one"),

@@ -1,0 +1,151 @@
+"""When a server counts as slow, and when the address leaves its host."""
+
+from __future__ import annotations
+
+import pytest
+from kubefort.model.vip import VipHealth
+from kubefort_agent.vip.health import ETCD_LAG_S, HealthState, Result
+from kubefort_agent.vip.machine import Action, Claim, Prepare, Release, Send, State, StateMachine
+
+from tests.support.vip.machine import A, B, C, I, machine, master
+
+PASSED, TIMED_OUT = Result("", ""), Result("hung", "")
+READY, SLOW, DOWN = 254, 224, 154
+STALL = 100.0
+
+
+def checked(until: float, stall: tuple[float, float] = (0.0, 0.0), *, running: bool = False) -> HealthState:
+    """Return the state after checks every 0.5 s, of which those during `stall` time out after a second."""
+    state = HealthState(VipHealth(url="http://a"))
+    for now in (step / 2 for step in range(int(2 * until) + 1)):
+        if not stall[0] < now < stall[1]:
+            state.add(now, PASSED)
+        elif now >= stall[0] + 1.5:
+            state.add(now, TIMED_OUT)
+            if running:
+                state.responded()
+    return state
+
+
+@pytest.mark.parametrize(
+    ("seconds", "running", "slow", "hopeless"),
+    [(2.9, False, False, False), (3, False, True, False), (5.9, True, False, False), (6, True, True, False),
+     (9.9, False, True, False), (10, False, True, True), (10, True, True, True)],
+)  # fmt: skip
+def test_thresholds(seconds: float, running: bool, slow: bool, hopeless: bool) -> None:
+    now = STALL + seconds
+    state = checked(now, (STALL, 999), running=running)
+    assert (state.down, state.slow(now), state.hopeless(now)) == (False, slow, hopeless)
+
+
+@pytest.mark.parametrize(("cause", "hopeless"), [("refused", True), ("http", False)])
+def test_connections_are_hopeless_at_once_if_the_server_is_dead_but_not_if_it_shuts_down(
+    cause: str, hopeless: bool
+) -> None:
+    state = checked(STALL)
+    for _ in range(2):
+        state.add(STALL, Result(cause, "", conclusive=True))
+    assert (state.down, state.slow(STALL + 5), state.hopeless(STALL)) == (True, False, hopeless)
+
+
+@pytest.mark.parametrize("seconds", [3, 8, 30])
+@pytest.mark.parametrize("recovers_earlier", [0, 1, 2.5])
+@pytest.mark.parametrize(("etcd", "stalls_later"), [(False, 0), (False, 1), (True, 0), (True, ETCD_LAG_S + 1)])
+def test_no_backup_is_better_if_all_stall(
+    seconds: int, recovers_earlier: float, etcd: bool, stalls_later: float
+) -> None:
+    for now in (STALL + step / 4 for step in range(4 * seconds + 8)):
+        holder = checked(now, (STALL, STALL + seconds), running=etcd)
+        backup = checked(now, (STALL + stalls_later, STALL + seconds - recovers_earlier), running=etcd)
+        shared = stalls_later + recovers_earlier + 1.5 < seconds
+        assert not (shared and holder.slow(now)) or backup.patience(now, harmless=True, returning=False) is None, now
+
+
+def test_backup_that_was_paused_must_prove_itself_again() -> None:
+    state = checked(STALL)
+    state.add(STALL + 4, PASSED)
+    assert state.patience(STALL + 4, harmless=True, returning=False) is None
+
+
+@pytest.mark.parametrize(
+    ("steady", "harmless", "returning", "patience"),
+    [(2.5, True, False, None), (3, True, False, 0), (3, False, False, 7), (9.5, True, True, 7), (10, True, True, 0)],
+)
+def test_patience(steady: float, harmless: bool, returning: bool, patience: float | None) -> None:
+    state = checked(STALL + steady, (50, STALL))
+    assert state.patience(STALL + steady, harmless=harmless, returning=returning) == patience
+
+
+def backup(priority: int = 253, patience: float | None = 0.0) -> StateMachine:
+    router = machine(priority, B, drain=True)
+    router.startup(0.0)
+    router.patience = patience
+    return router
+
+
+def hear(router: StateMachine, *priorities: int) -> list[tuple[int, Action]]:
+    """Deliver an advertisement in each interval, and return the actions with the number of their interval."""
+    return [
+        (step, action)
+        for step, priority in enumerate(priorities)
+        for action in (*router.timer(step * I), *router.receive(step * I, A, priority, I))
+    ]
+
+
+@pytest.mark.parametrize(("priority", "patience", "step"), [(253, 0.0, 1), (252, 0.01, 4), (253, 0.95, 11)])
+def test_better_backup_prepares_in_its_turn_and_waits_for_the_rules(priority: int, patience: float, step: int) -> None:
+    router = backup(priority, patience)
+    assert hear(router, READY, *[SLOW] * 30) == [(step, Prepare(A))]
+    assert router.prepared(3.01) == [Claim(), Send(priority)]
+    assert router.predecessor == A
+
+
+def test_backup_that_is_no_better_leaves_a_slow_master_alone() -> None:
+    assert hear(backup(patience=None), *[SLOW] * 300) == []
+
+
+def test_patience_starts_again_when_the_master_recovers() -> None:
+    assert hear(backup(patience=0.95), *[*[SLOW] * 9, READY] * 5) == []
+
+
+@pytest.mark.parametrize(("source", "priority"), [(A, READY), (C, 252)])
+def test_takeover_is_cancelled_if_the_master_recovers_or_another_backup_is_faster(source: bytes, priority: int) -> None:
+    router = backup()
+    hear(router, SLOW)
+    assert router.receive(I, source, priority, I) == router.prepared(I) == []
+    assert router.state is State.BACKUP
+
+
+@pytest.mark.parametrize("heard", [(SLOW,), (SLOW, DOWN)])
+def test_nothing_is_forwarded_if_the_slow_master_fails_meanwhile(heard: tuple[int, ...]) -> None:
+    router = backup()
+    hear(router, *heard)
+    assert router.deadline is not None
+    assert router.deadline < 3.2 * I
+    assert router.timer(router.deadline) == [Claim(), Send(253)]
+    assert router.predecessor == b""
+
+
+def test_slow_backup_takes_over_from_a_master_that_is_down() -> None:
+    router = backup(patience=None)
+    router.health(0.0, True, slow=True)
+    assert hear(router, DOWN, DOWN, DOWN)[0] == (2, Claim())
+
+
+def test_slow_master_drains() -> None:
+    router = master(READY)
+    assert router.health(0.35, True, slow=True) == [Send(SLOW)]
+    assert router.receive(0.44, B, 253, I) == [Send(SLOW), Release(drain=True)]
+
+
+@pytest.mark.parametrize("seconds", [0.35, 0.5, 0.65, 0.75, 5.0])
+def test_holder_stays_if_all_routers_are_paused(seconds: float) -> None:
+    holder, other = master(252, C), backup(254)
+    holder.timer(0.45)
+    holder.reconfigure(0.5, holder.settings)
+    other.receive(0.5, C, 252, I)
+    assert other.timer(0.5 + seconds) == []
+    if holder.timer(0.5 + seconds) != [Send(252)]:
+        assert holder.deadline is not None
+        assert other.deadline is not None
+        assert holder.deadline < other.deadline - I / 4
