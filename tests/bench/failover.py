@@ -93,13 +93,7 @@ class Bench:
 
     def build(self) -> None:
         operator, worker = self.operator, self.operator.workers[0]
-        packages = debian.with_dependencies("trixie", ("keepalived",), operator.first.read("/var/lib/dpkg/status"))
-
-        def install(host: Host) -> None:
-            host.put(packages, "/root/keepalived")
-            host.run("sh", "-ec", "dpkg --install /root/keepalived/*.deb; systemctl disable keepalived", timeout=180)
-
-        each(install, operator.control_planes)
+        install_keepalived(operator)
         operator.settings["certSans"] = [self.peer]
         services.configure(operator, MANY)
         operator.build_from_file()
@@ -235,6 +229,17 @@ class Bench:
         shares = [100 * (end[1] - begin[1]) / (end[2] - begin[2]) for begin, end in zip(before, after, strict=True)]
         say(f"kubefort-vip by host: {[round(each[0], 1) for each in after]} MB, {[round(s, 2) for s in shares]} %")
         return {"megabytes": round(max(each[0] for each in after), 1), "percent_of_core": round(max(shares), 2)}
+
+
+def install_keepalived(operator: Operator) -> None:
+    """Install Debian's keepalived on the control-plane hosts, without starting it at boot."""
+    packages = debian.with_dependencies("trixie", ("keepalived",), operator.first.read("/var/lib/dpkg/status"))
+
+    def install(host: Host) -> None:
+        host.put(packages, "/root/keepalived")
+        host.run("sh", "-ec", "dpkg --install /root/keepalived/*.deb; systemctl disable keepalived", timeout=180)
+
+    each(install, operator.control_planes)
 
 
 def _link_down(interface: str) -> None:

@@ -185,26 +185,27 @@ def pod_network_works(operator: Operator, timeout: float = 180.0) -> None:
     operator.retry("a pod on each node reaches every pod, the Service and DNS", all_connect, timeout)
 
 
-def vip_holders(operator: Operator) -> list[str]:
-    """Return the names of the hosts that have the virtual IP on an interface."""
+def vip_holders(operator: Operator, address: str = "") -> list[str]:
+    """Return the hosts that hold the virtual IP, or `address`. A former holder that drains has it on lo."""
     holders = []
     for host in operator.control_planes:
         if host.powered:
             shown = json.loads(host.run("ip", "-j", "address", "show") or "[]")
-            if any(a.get("local") == operator.vip for link in shown for a in link.get("addr_info", [])):
+            found = [a.get("local") for link in shown if link["ifname"] != "lo" for a in link.get("addr_info", [])]
+            if (address or operator.vip) in found:
                 holders.append(host.name)
     return holders
 
 
-def one_holder(operator: Operator, timeout: float = 60.0) -> str:
-    """Wait until exactly one host holds the virtual IP, and return its name."""
+def one_holder(operator: Operator, timeout: float = 60.0, address: str = "") -> str:
+    """Wait until exactly one host holds the virtual IP, or `address`, and return its name."""
     holders: list[str] = []
 
     def one() -> bool:
-        holders[:] = vip_holders(operator)
+        holders[:] = vip_holders(operator, address)
         return len(holders) == 1
 
-    operator.retry(f"one holder of {operator.vip}", one, timeout)
+    operator.retry(f"one holder of {address or operator.vip}", one, timeout)
     return holders[0]
 
 
