@@ -74,8 +74,8 @@ class Eligibility:
     def hopeless(self, now: float) -> bool:
         return self._state is not None and self._state.hopeless(now)
 
-    def patience(self, now: float, *, harmless: bool, returning: bool) -> float | None:
-        return self._state.patience(now, harmless=harmless, returning=returning) if self._state else None
+    def takeover_delay(self, now: float, *, harmless: bool, returning: bool) -> float | None:
+        return self._state.takeover_delay(now, harmless=harmless, returning=returning) if self._state else None
 
     def status(self) -> HealthStatus:
         return self._status

@@ -75,7 +75,7 @@ class HealthState:
         """Return whether open connections will get no answer. A server that shuts down ends its own."""
         return (self.down and self.last.cause != "http") or now - self._passed_at >= self.settings.reset_after_s
 
-    def patience(self, now: float, *, harmless: bool, returning: bool) -> float | None:
+    def takeover_delay(self, now: float, *, harmless: bool, returning: bool) -> float | None:
         """Return how long a holder must have been slow before this host takes over, or None if it is no better.
 
         `harmless` means that all open connections would continue. `returning` means that this host lost the address

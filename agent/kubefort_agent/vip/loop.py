@@ -131,7 +131,9 @@ class Loop:
         assert self._sockets is not None
         # A holder forwards to one host only. If it already does, only that host can take over without harm.
         harmless = self._drain.can_forward and (self._drain.serves(now) or not self._connections.holder_forwards)
-        self._machine.patience = self._eligibility.patience(now, harmless=harmless, returning=self._drain.open_ended)
+        self._machine.takeover_delay = self._eligibility.takeover_delay(
+            now, harmless=harmless, returning=self._drain.open_ended
+        )
         for packet in self._sockets.receive(limit):
             received = self._group.receive(packet, now)
             if received is not None:

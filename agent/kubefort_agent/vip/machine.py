@@ -114,8 +114,8 @@ class StateMachine:
 
     Attributes:
         healthy: False if the server is down. A server that is only `slow` counts as healthy.
-        patience: How long a master must have been slow before this router takes over, or None for never. The caller
-            keeps it up to date.
+        takeover_delay: How long a master must have been slow before this router takes over, or None for never. The
+            caller keeps it up to date.
         predecessor: The live master for which this master prepared its takeover, or b"".
         master_unwell_at: When this router last heard a master that was slow or unhealthy.
     """
@@ -135,7 +135,7 @@ class StateMachine:
         self.settings = settings
         self.healthy = healthy
         self.slow = False
-        self.patience: float | None = None
+        self.takeover_delay: float | None = None
         self.predecessor = b""
         self.master_unwell_at = -math.inf
         self.state = State.INITIALIZE
@@ -354,10 +354,10 @@ class StateMachine:
         return actions
 
     def _relieve(self, now: float, priority: int) -> list[Action]:
-        """Take over from a master whose server is slow, if this router is doing better and its turn has come."""
-        if self.patience is None or now < self._ignored_until:
+        """Take over from a master whose server is slow, if this router is doing better and has waited long enough."""
+        if self.takeover_delay is None or now < self._ignored_until:
             return []
-        wait = self.patience + turns.after_slow_check(self.settings.priority, priority + SLOW_PENALTY)
+        wait = self.takeover_delay + turns.after_slow_check(self.settings.priority, priority + SLOW_PENALTY)
         if now - self._slow_since < wait:
             return []
         deadline = self.deadline

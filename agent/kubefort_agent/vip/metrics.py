@@ -41,7 +41,7 @@ def text(status: VipStatus) -> str:
             "Seconds since a peer's last advertisement.",
             [({"peer": p.address}, p.ago_s) for p in peers],
         ),
-        _metric("healthy", "gauge", "Whether this host is eligible to hold the virtual IP.", health.healthy),
+        _metric("healthy", "gauge", "Whether this host's API server is neither slow nor down.", health.healthy),
         _metric("health_checks_total", "counter", "Health checks run.", health.checks),
         _metric("health_check_failures_total", "counter", "Failed health checks.", health.failures),
         _metric("connections_known", "gauge", "Connections in the holder's list.", flows.known),

@@ -10,7 +10,7 @@ from kubefort.kubeadm.names import BALANCER_IMAGES
 
 from tests.lab import Lab, balancers
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster import checks
+from tests.support.cluster import checks, overload
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import BUNDLE, Operator
 
@@ -73,3 +73,7 @@ def test_load_balancer_change_causes_no_downtime(
     if kind == "haproxy" and mode == "systemd":
         convert = ("kfctl", "convert", "--component=kube-apiserver", "--to=systemd", "--host=cp2")
         under_load(operator, ports, "an API server stops behind haproxy", *convert)
+        clients = overload.Clients(operator, operator.vip, BALANCED)
+        (outcome,) = overload.stall([clients], operator.control_planes, "etcd", 8, after=10)
+        assert (outcome.moves, outcome.broken) == (0, [])
+        overload.settle(operator)

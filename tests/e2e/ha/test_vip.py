@@ -21,7 +21,7 @@ import pytest
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say, until
-from tests.support.cluster import checks
+from tests.support.cluster import checks, overload
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import ADMIN, Operator
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 KILLS = int(os.environ.get("KUBEFORT_KILLS", "50"))
 SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
 MAX_UNHEALTHY_HOLDER_S = 10.0
-"""A hung API server is detected after two checks of one second each. The rest allows for a busy machine."""
+"""A hung API server loses the address after 3 s (failover.moveAfterSeconds). The rest is for a busy machine."""
 
 Action = Callable[[Host], object]
 
@@ -95,6 +95,10 @@ def test_planned_move_breaks_no_request_watch_or_exec_session(operator: Operator
         assert (load.failed, load.missed(), load.reconnects) == ([], 0, 0)
 
 
+def test_stalls_and_overload_break_no_connection(operator: Operator) -> None:
+    overload.short_check(operator)
+
+
 @pytest.mark.parametrize("process", ["kube-apiserver", "etcd"])
 def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Operator, process: str) -> None:
     checks.api_servers_ready(operator)
@@ -107,8 +111,8 @@ def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Opera
             try:
                 until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
                 old = len(load.created)
-                # Without a reset, they would see nothing until the process continues.
-                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 10)
+                # They are reset after failover.resetAfterSeconds, or would see nothing until the process continues.
+                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 15)
                 assert load.reconnects >= load.watches
             finally:
                 signal("CONT", process)(host)

@@ -55,7 +55,9 @@ class Clients:
     def __init__(self, operator: Operator, address: str, port: int = 6443) -> None:
         self._operator, self._address, self._port = operator, address, port
         self._context = admin_tls_context(operator.first.read(ADMIN))
-        self._name = f"overload-{address}"
+        # The writers use two ConfigMaps, because conflicts would delay the kept-alive one after a stall.
+        watched = f"overload-{address}"
+        self._names = dict(zip(_CLIENTS, (watched, f"{watched}-kept", watched), strict=True))
         self._seen: dict[str, list[tuple[float, float]]] = {client: [] for client in _CLIENTS}
         self._broken: list[str] = []
         self._connections: set[HTTPSConnection] = set()
@@ -70,7 +72,8 @@ class Clients:
             for monitor in self._monitors.values():
                 stack.callback(monitor.close)
             self._monitors[checks.one_holder(self._operator, address=self._address)].mark_held()
-            self._operator.kubectl("apply", "-f", "-", stdin=self._config_map().encode())
+            for client in _CLIENTS[1:]:
+                self._operator.kubectl("apply", "-f", "-", stdin=self._config_map(client, 0.0).encode())
             threads = stack.enter_context(ThreadPoolExecutor(4 + int(WRITE_TIMEOUT_S / WRITE_PERIOD_S)))
             stack.callback(self._disconnect)
             threads.submit(self._watch)
@@ -102,8 +105,8 @@ class Clients:
     def _read_monitors(self) -> None:
         self._changes = {name: monitor.changes() for name, monitor in self._monitors.items()}
 
-    def _config_map(self, sent: float = 0.0) -> str:
-        metadata = {"name": self._name, "namespace": "default"}
+    def _config_map(self, client: str, sent: float) -> str:
+        metadata = {"name": self._names[client], "namespace": "default"}
         return json.dumps({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"sent": str(sent)}})
 
     def _repeat(self, action: Callable[[], object]) -> None:
@@ -135,7 +138,9 @@ class Clients:
             time.sleep(0.05)
 
     def _write(self, client: str, connection: HTTPSConnection, sent: float) -> None:
-        connection.request("PUT", f"{_NAMESPACE}/configmaps/{self._name}", self._config_map(sent), _JSON)
+        connection.request(
+            "PUT", f"{_NAMESPACE}/configmaps/{self._names[client]}", self._config_map(client, sent), _JSON
+        )
         response = connection.getresponse()
         response.read()
         if response.status == 200:
@@ -153,7 +158,8 @@ class Clients:
 
     def _watch(self) -> None:
         def watch(client: str, connection: HTTPSConnection) -> None:
-            connection.request("GET", f"{_NAMESPACE}/configmaps?watch=1&fieldSelector=metadata.name%3D{self._name}")
+            query = f"watch=1&fieldSelector=metadata.name%3D{self._names[client]}"
+            connection.request("GET", f"{_NAMESPACE}/configmaps?{query}")
             response = connection.getresponse()
             while response.status == 200 and (line := response.readline()):
                 if sent := json.loads(line)["object"].get("data", {}).get("sent"):

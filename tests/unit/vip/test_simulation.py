@@ -87,7 +87,7 @@ class Simulation:
         """Deliver an advertisement. An empty `source` means instead that a Prepare action has finished."""
         if not source:
             return machine.prepared(self.now)
-        machine.patience = 0.0 if machine.healthy and not machine.slow else None
+        machine.takeover_delay = 0.0 if machine.healthy and not machine.slow else None
         return machine.receive(self.now, source, sent.priority, INTERVAL, sent.offer)
 
     def masters(self) -> list[bytes]:

@@ -58,28 +58,30 @@ def test_no_backup_is_better_if_all_stall(
         holder = checked(now, (STALL, STALL + seconds), running=etcd)
         backup = checked(now, (STALL + stalls_later, STALL + seconds - recovers_earlier), running=etcd)
         shared = stalls_later + recovers_earlier + 1.5 < seconds
-        assert not (shared and holder.slow(now)) or backup.patience(now, harmless=True, returning=False) is None, now
+        assert (
+            not (shared and holder.slow(now)) or backup.takeover_delay(now, harmless=True, returning=False) is None
+        ), now
 
 
 def test_backup_that_was_paused_must_prove_itself_again() -> None:
     state = checked(STALL)
     state.add(STALL + 4, PASSED)
-    assert state.patience(STALL + 4, harmless=True, returning=False) is None
+    assert state.takeover_delay(STALL + 4, harmless=True, returning=False) is None
 
 
 @pytest.mark.parametrize(
-    ("steady", "harmless", "returning", "patience"),
+    ("steady", "harmless", "returning", "takeover_delay"),
     [(2.5, True, False, None), (3, True, False, 0), (3, False, False, 7), (9.5, True, True, 7), (10, True, True, 0)],
 )
-def test_patience(steady: float, harmless: bool, returning: bool, patience: float | None) -> None:
+def test_takeover_delay(steady: float, harmless: bool, returning: bool, takeover_delay: float | None) -> None:
     state = checked(STALL + steady, (50, STALL))
-    assert state.patience(STALL + steady, harmless=harmless, returning=returning) == patience
+    assert state.takeover_delay(STALL + steady, harmless=harmless, returning=returning) == takeover_delay
 
 
-def backup(priority: int = 253, patience: float | None = 0.0) -> StateMachine:
+def backup(priority: int = 253, takeover_delay: float | None = 0.0) -> StateMachine:
     router = machine(priority, B, drain=True)
     router.startup(0.0)
-    router.patience = patience
+    router.takeover_delay = takeover_delay
     return router
 
 
@@ -92,20 +94,22 @@ def hear(router: StateMachine, *priorities: int) -> list[tuple[int, Action]]:
     ]
 
 
-@pytest.mark.parametrize(("priority", "patience", "step"), [(253, 0.0, 1), (252, 0.01, 4), (253, 0.95, 11)])
-def test_better_backup_prepares_in_its_turn_and_waits_for_the_rules(priority: int, patience: float, step: int) -> None:
-    router = backup(priority, patience)
+@pytest.mark.parametrize(("priority", "takeover_delay", "step"), [(253, 0.0, 1), (252, 0.01, 4), (253, 0.95, 11)])
+def test_better_backup_prepares_in_priority_order_and_waits_for_the_rules(
+    priority: int, takeover_delay: float, step: int
+) -> None:
+    router = backup(priority, takeover_delay)
     assert hear(router, READY, *[SLOW] * 30) == [(step, Prepare(A))]
     assert router.prepared(3.01) == [Claim(), Send(priority)]
     assert router.predecessor == A
 
 
 def test_backup_that_is_no_better_leaves_a_slow_master_alone() -> None:
-    assert hear(backup(patience=None), *[SLOW] * 300) == []
+    assert hear(backup(takeover_delay=None), *[SLOW] * 300) == []
 
 
-def test_patience_starts_again_when_the_master_recovers() -> None:
-    assert hear(backup(patience=0.95), *[*[SLOW] * 9, READY] * 5) == []
+def test_takeover_delay_starts_again_when_the_master_recovers() -> None:
+    assert hear(backup(takeover_delay=0.95), *[*[SLOW] * 9, READY] * 5) == []
 
 
 @pytest.mark.parametrize(("source", "priority"), [(A, READY), (C, 252)])
@@ -127,7 +131,7 @@ def test_nothing_is_forwarded_if_the_slow_master_fails_meanwhile(heard: tuple[in
 
 
 def test_slow_backup_takes_over_from_a_master_that_is_down() -> None:
-    router = backup(patience=None)
+    router = backup(takeover_delay=None)
     router.health(0.0, True, slow=True)
     assert hear(router, DOWN, DOWN, DOWN)[0] == (2, Claim())
 
