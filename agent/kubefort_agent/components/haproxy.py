@@ -30,7 +30,7 @@ _DEFAULTS = Failover()
 #   404  Send it no new connections, because another server is ready.
 #   503  The same, and it is down. After `fall` of these in a row, close its connections: watches would wait forever.
 #
-# The global maxconn leaves room for those requests. "unready" covers the moment between the answers for two servers.
+# The global maxconn is higher to admit those requests. "unready" covers the moment between the answers for two servers.
 _CONFIG = """\
 # Written by Kubefort.
 global

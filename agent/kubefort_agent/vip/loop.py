@@ -218,7 +218,7 @@ class Loop:
         if not self._drain.serves(now):
             self._drain.stop_forwarding()
         elif self._drain.open_ended and health is not None and self._eligibility.hopeless(now):
-            holder_is_better = self._eligibility.down or now - machine.master_unwell_at >= health.move_after_s
+            holder_is_better = self._eligibility.down or now - machine.unhealthy_master_at >= health.move_after_s
             if holder_is_better:
                 self._connections.end_drain()
                 reason = self._eligibility.status().reason

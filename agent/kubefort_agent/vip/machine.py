@@ -117,7 +117,7 @@ class StateMachine:
         takeover_delay: How long a master must have been slow before this router takes over, or None for never. The
             caller keeps it up to date.
         predecessor: The live master for which this master prepared its takeover, or b"".
-        master_unwell_at: When this router last heard a master that was slow or unhealthy.
+        unhealthy_master_at: When this router last heard a master that was slow or unhealthy.
     """
 
     # Each of these is set on entry to the state that uses it: by `startup`, `_become_master` or `_hand_over`.
@@ -137,7 +137,7 @@ class StateMachine:
         self.slow = False
         self.takeover_delay: float | None = None
         self.predecessor = b""
-        self.master_unwell_at = -math.inf
+        self.unhealthy_master_at = -math.inf
         self.state = State.INITIALIZE
         self.deadline: float | None = None
         self.reason = "not started"
@@ -291,7 +291,7 @@ class StateMachine:
         slow = SLOW_GAP <= self.settings.priority - priority < HEALTH_GAP
         self._slow_since = min(self._slow_since, now) if slow else math.inf
         if self.settings.priority - priority >= SLOW_GAP:
-            self.master_unwell_at = now
+            self.unhealthy_master_at = now
         if self._preparing is not None and source == self._preparing[0]:
             if not self._relieving:
                 return []

@@ -90,7 +90,7 @@ def schedule() -> None:
 
 
 def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]]) -> int:
-    """Start a program with an empty PATH and the highest normal priority, and return its PID. Raises OSError.
+    """Start a process with an empty PATH and the highest normal priority, and return its PID. Raises OSError.
 
     posix_spawn blocks until the child has run as far as exec. A busy host delays that without real-time scheduling.
     """
