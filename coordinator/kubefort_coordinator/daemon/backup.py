@@ -188,6 +188,8 @@ def _as_restored(database: bytes, directory: Path, address: str, how: str, runni
             _supersede(coordinator, address, how, running)
             for token in records.tokens():  # it may have been used or deleted since
                 records.delete_token(token.id)
+            for addon in records.addons():
+                records.put_addon(msgspec.structs.replace(addon, from_backup=True))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True))
         return copy_database(Path(temporary) / RECORD)

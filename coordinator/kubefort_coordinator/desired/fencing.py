@@ -64,7 +64,9 @@ class Fencing:
             )
         if term == spec.term:
             self._publisher.update_host(name, synced_term=term)
-        if spec.stage == "enrolled":
+        # A node that joined after the backup enrols like a new host, but must not be set up again; see KeepRunningNode.
+        is_running = held is not None and held.stage == "node" and not (host.restored_generation or host.adopted)
+        if spec.stage == "enrolled" and not (is_running and max(term, host.synced_term) < spec.term):
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
         elif max(term, host.synced_term) < spec.term:

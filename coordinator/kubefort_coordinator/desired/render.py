@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import ipaddress
 from collections.abc import Iterable, Mapping
@@ -54,6 +55,15 @@ def _part(text: str, index: int) -> str:
             "cluster with a larger subnet",
         )
     return f"{subnet.network_address + (index << subnet.max_prefixlen - prefix)}/{prefix}"
+
+
+def pod_index_of(cluster: Cluster, cidrs: tuple[str, ...]) -> int | None:
+    """Reverse `pod_cidrs`. Return None if `cidrs` are not those of any host number."""
+    with contextlib.suppress(ValueError, IndexError, InvalidInput):
+        own, subnet = ipaddress.ip_network(cidrs[0]), _network(cluster.pod_subnets[0])
+        index = (int(own.network_address) - int(subnet.network_address)) // own.num_addresses
+        return index if index >= 0 and pod_cidrs(cluster, index) == cidrs else None
+    return None
 
 
 def free_pod_index(hosts: Iterable[HostRecord]) -> int:

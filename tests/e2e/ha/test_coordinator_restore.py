@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
 SECRET = {"KUBEFORT_PASSPHRASE": "correct horse battery staple"}
 BACKUP, SNAPSHOT = "/root/coordinator.age", "/root/etcd.db.gz.age"
+ENCRYPTION_CONFIG = "/var/lib/kubefort/secrets/encryption-config"
 
 
 @pytest.fixture(scope="module")
@@ -54,6 +55,9 @@ def test_coordinator_is_restored_on_another_control_plane_host(operator: Operato
     lost.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
     assert lost.run("stat", "--format=%a", BACKUP).strip() == "600"
     download(lost, BACKUP, tmp_path / "backup")
+    operator.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
+    lost.run("kfctl", "certs", "rotate-encryption-key", timeout=1200)
+    config = successor.run("cat", ENCRYPTION_CONFIG)
     lab.cut_power(lost)
     restore(operator, successor, tmp_path / "backup")
     others = {host.name for host in operator.hosts if host is not lost}
@@ -61,6 +65,9 @@ def test_coordinator_is_restored_on_another_control_plane_host(operator: Operato
     successor.run("kfctl", "coordinator", "confirm", "--yes", timeout=300)
     successor.run("kfctl", "reset", lost.name, "--force", "--yes", timeout=300)
     operator.control_planes.remove(lost)
+    assert successor.run("cat", ENCRYPTION_CONFIG) == config, "the backup lacks the key that the hosts use"
+    assert "key2-" in successor.run("cat", "/var/lib/kubefort/coordinator/secrets/version-2/encryption-config")
+    assert "kept" in {each["metadata"]["name"] for each in operator.get("secrets")["items"]}
     checks.nothing_to_change(operator)
     checks.cluster_works(operator)
 

@@ -13,6 +13,7 @@ from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.health import Problem
 from kubefort.model.overview import AddonOverview
 from kubefort.system.retry import within
+from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, NotServed
@@ -53,6 +54,8 @@ async def check(coordinator: Coordinator, api: KubernetesClient) -> None:
         problem = (await compare(api, record)).problem if record.applied else None
         if problem and content.record_of(coordinator, addon) == record:  # otherwise it was being installed
             found[addon.name] = problem
+        elif record.from_backup and content.record_of(coordinator, addon) == record:
+            coordinator.records.put_addon(replace(record, from_backup=False))
     coordinator.addon_drift = found
 
 
@@ -103,7 +106,7 @@ async def repairable(coordinator: Coordinator, api: KubernetesClient, addon: Add
     of a restore.
     """
     missing = await only_missing(coordinator, api, addon) or ()
-    if any(map(inventory.holds_data, missing)):
+    if any(map(inventory.holds_data, missing)) or content.record_of(coordinator, addon).from_backup:
         return ()
     for namespace in {ref.namespace for ref in missing} - {""}:
         if (live := await api.metadata("Namespace", namespace)) is None or live.get("deletionTimestamp"):

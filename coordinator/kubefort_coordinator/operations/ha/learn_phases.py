@@ -22,8 +22,9 @@ from kubefort.model.versions import parse
 from msgspec.structs import replace
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.render import run_modes
+from kubefort_coordinator.desired.render import pod_index_of, run_modes
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.phases.hosts import Preflight
 from kubefort_coordinator.pki.held_keys import Files, complete_versions
 from kubefort_coordinator.state.records import HostRecord, Rotation
 from kubefort_coordinator.state.records.changes import HostChanges
@@ -147,8 +148,12 @@ def _learn_vip_keys(coordinator: Coordinator, spec: NodeSpec, files: Files) -> N
 
 @dataclass(frozen=True)
 class LearnHosts(Phase):
-    """Record what `host` (default: each diverged host) runs. Raises Refused if the bundle for that is missing."""
+    """Record what `host` (default: each diverged host) runs. Raises Refused if the bundle for that is missing.
 
+    A host that has only enrolled is left out, unless `is_node` says that it is a node of the cluster.
+    """
+
+    is_node: bool = False
     name: ClassVar[str] = "learn-hosts"
     deadline: ClassVar[float] = 300.0
 
@@ -169,7 +174,9 @@ class LearnHosts(Phase):
                     "run `kfctl bundle add DIR` with that bundle, then re-run the command",
                 )
             del held[name]  # a worker stays diverged, and cannot hold up the confirmation
-        changes = {name: _changes(coordinator, records.require_host(name), spec) for name, spec in held.items()}
+        changes = {
+            name: _changes(coordinator, records.require_host(name), spec, self.is_node) for name, spec in held.items()
+        }
         with coordinator.publisher.transaction():
             if any("version" in changes.get(host.name, {}) for host in records.control_plane_hosts()):
                 _learn_cluster_version(coordinator, held)
@@ -183,14 +190,42 @@ class LearnHosts(Phase):
         return DONE
 
 
+@dataclass(frozen=True)
+class KeepRunningNode(Preflight):
+    """Run preflight checks, unless the host joined after the backup: a new setup would stop its etcd member."""
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        (name,), records = self.hosts, coordinator.records
+        held = coordinator.fencing.newer_spec(name)
+        if held is None or records.require_host(name).stage != "enrolled":
+            return await super().run(coordinator)
+        if await coordinator.kubernetes().get("Node", name) is None:  # it was removed, and joins like a new host
+            coordinator.fencing.force_sync(name)
+            return Wait(f"{name} to report its preflight checks")
+        index = pod_index_of(records.require_cluster().cluster, held.node.pod_cidrs)
+        other = next((each for each in records.hosts() if each.pod_index == index and each.name != name), None)
+        if other is not None and other.stage != "enrolled":
+            raise Refused(
+                f"{name} uses the same pod addresses as {other.name}",
+                f"if {other.name} is gone, run `kfctl reset {other.name} --force` and resume this operation; otherwise "
+                f"run `kfctl reset {name} --force`, then `kfctl reset --local` on {name}, and join it again",
+            )
+        with coordinator.publisher.transaction():
+            if other is not None:  # it has not used the addresses yet
+                coordinator.publisher.update_host(other.name, pod_index=records.require_host(name).pod_index)
+            if index is not None:
+                coordinator.publisher.update_host(name, pod_index=index)
+        return await LearnHosts(name, is_node=True).run(coordinator)
+
+
 def _version(spec: NodeSpec) -> str:
     return spec.running.cluster.kubernetes_version
 
 
-def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec) -> HostChanges:
+def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec, is_node: bool) -> HostChanges:
     """Return what to copy from a host's spec into its record. A host's word changes only its own record."""
     changes, published = HostChanges(), coordinator.publisher.spec(host.name)
-    if host.stage == "absent":
+    if host.stage == "absent" or (host.stage == "enrolled" and not is_node):
         return changes
     if (version := _version(held)) != _version(published):
         changes.update({"version": version, "node_upgrade": None, "smoke_test": None, "attempt": None})
@@ -198,10 +233,10 @@ def _changes(coordinator: Coordinator, host: HostRecord, held: NodeSpec) -> Host
     own = {name: held.cluster.component(name).run_mode for name in components_of(host.role)}
     if own != modes:
         changes["run_modes"] = {**host.run_modes, **{name: own[name] for name in own if own[name] != modes[name]}}
+    if is_further := STAGES.index(held.stage) > STAGES.index(host.stage):  # it finished joining after the backup
+        changes["stage"] = held.stage
     if host.role != CONTROL_PLANE:
         return changes
-    if is_further := STAGES.index(held.stage) > STAGES.index(host.stage):  # the backup was taken during its join
-        changes["stage"] = held.stage
     # With the token of an earlier membership, the agent would set the member's data aside.
     if held.etcd is not None and (host.etcd is not None or is_further):
         changes["etcd"] = held.etcd

@@ -8,9 +8,10 @@ from kubefort.model.operation import JoinArguments
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
 from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.operations.ha.learn_phases import KeepRunningNode
 from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane
-from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts
+from kubefort_coordinator.phases.hosts import PrepareHosts
 from kubefort_coordinator.phases.nodes import RegisterNode, RegisterNodes, StartNodes
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.state.records import OperationRecord
@@ -28,7 +29,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
     else:
         start, finish = (), ()
     return (
-        Preflight(hosts=(host,)),
+        KeepRunningNode(hosts=(host,)),
         PrepareHosts(hosts=(host,)),
         *start,
         StartNodes(hosts=(host,)),

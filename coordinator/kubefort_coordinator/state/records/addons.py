@@ -48,6 +48,7 @@ class AddonRecord(Document, frozen=True):
         chart: The artifact name and the stored file of a chart from a repository.
         position: The add-on's last index in the list. Add-ons are removed from the highest to the lowest.
         timeout_seconds: The add-on's last timeout, which also applies to its removal.
+        from_backup: The add-on may have been removed after the backup. It is not repaired until it is found intact.
     """
 
     name: str
@@ -61,6 +62,7 @@ class AddonRecord(Document, frozen=True):
     release: Release | None = None
     position: int = 0
     timeout_seconds: int = 300
+    from_backup: bool = False
 
     @property
     def key(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import grpc.aio
@@ -10,12 +11,14 @@ from kubefort.model.cluster import VirtualIP
 from kubefort.model.keys import SECRETS, Key, KeyStep
 from kubefort.model.operation import ForceSyncArguments, RotateArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec, VipKey
+from kubefort.system import files
 from kubefort_coordinator.desired.render import changed_since
 from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
 from tests.support.coordinator.running import ENTRIES, Running, arguments
+from tests.support.coordinator.world import LONG, World
 
 ALL: tuple[Key, ...] = tuple(SECRETS)
 NAMES = ("cp-1", "cp-2", "w-1")
@@ -158,3 +161,31 @@ async def test_an_upgrade_is_learned_once_its_bundle_is_added(backed_up: Running
     await assert_hosts_follow_unchanged(backed_up, held)
     version = world.coordinator.records.require_cluster().cluster.kubernetes_version
     assert version == held["cp-1"].cluster.kubernetes_version
+
+
+async def test_hosts_that_joined_after_the_backup_are_added_again_without_being_set_up(backed_up: Running) -> None:
+    world, later = backed_up.world, {"cp-3": "control-plane", "w-2": "worker"}
+    for name, role in later.items():
+        assert (await backed_up.end((await backed_up.join(name, role, remembers=True))[1])).error == ""
+    await world.until(lambda: len({host.routes and host.routes.digest for host in world.hosts}) == 1)
+    held = await specs(backed_up)
+    for name in later:
+        await world.host_named(name).stop()
+        world.host_named(name).task = None  # so that enrolling does not start it
+    await lose_and_restore(backed_up)
+    assert (await confirm(backed_up)).error == ""
+    joins = []
+    for name, role in reversed(later.items()):  # so that each is first given the pod addresses of the other
+        joins.append((await world.host_named(name).enrol(await world.token(role, host=name))).operation_id)
+    for name in later:
+        world.host_named(name).start()
+    assert [(await backed_up.end(id)).error for id in joins] == ["", ""]
+    await assert_hosts_follow_unchanged(backed_up, held)
+    assert {each.stage for host in world.hosts for each in host.specs if each.term} == {"node"}
+
+
+async def test_a_real_agent_sends_only_the_secrets_that_it_is_asked_for(world: World, agent: Path) -> None:
+    for name in ("pki/sa.key", "pki/ca.key"):
+        files.write(agent / "var/lib/kubefort/secrets" / name, f"content of {name}")
+    answer = await world.coordinator.key_requests.ask("cp-1", ("pki/sa.key", "../identity/tls.key"), LONG)
+    assert answer == [("pki/sa.key", b"content of pki/sa.key")]

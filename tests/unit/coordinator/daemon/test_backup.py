@@ -19,6 +19,7 @@ from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.main import restore_backup, setup, write_backup
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
+from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.state.store import migrations
 from kubefort_coordinator.util import encryption
 
@@ -35,6 +36,7 @@ def fill(coordinator: Coordinator) -> None:
     coordinator.records.put_host(host)
     running = OperationState("reset-1", "reset", "Reset w1", "running", ())
     coordinator.records.put_operation(OperationRecord(running, {}))
+    coordinator.records.put_addon(AddonRecord("web"))
     coordinator.publisher.publish()
 
 
@@ -62,6 +64,10 @@ def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordin
     ]
     keys = [path for path in restored.directory.rglob("*") if path.is_file()]
     assert all(path.stat().st_mode & 0o77 == 0 for path in (restored.directory, *keys))
+
+
+def test_restore_keeps_addons_from_being_reinstalled(restored: Coordinator) -> None:
+    assert [each.from_backup for each in restored.records.addons()] == [True]
 
 
 def test_restore_aborts_running_operations(restored: Coordinator) -> None:

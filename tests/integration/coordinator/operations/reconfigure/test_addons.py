@@ -231,6 +231,21 @@ async def test_no_repair_starts_without_evidence_that_it_helps(
     assert [each.state.kind for each in site.coordinator.records.operations()] == ["addons"]
 
 
+async def test_an_addon_from_a_backup_is_repaired_only_after_it_was_found_intact(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wanted = site.manifests("one", config_map("a"))
+    await site.apply(wanted)
+    (record,) = site.coordinator.records.addons()
+    site.coordinator.records.put_addon(replace(record, from_backup=True))
+    await site.server.client.delete("ConfigMap", "a", site.namespace)
+    assert (await site.reasons(), await repair(site, monkeypatch)) == (["AddonMissing"], False)
+    await site.apply(wanted)
+    assert await site.reasons() == []
+    await site.server.client.delete("ConfigMap", "a", site.namespace)
+    assert await repair(site, monkeypatch)
+
+
 @pytest.mark.parametrize("heir", ["chart", "manifests"])
 async def test_no_delete_hook_runs_if_the_objects_live_on(site: Site, heir: str) -> None:
     await site.apply(site.example("old", "delete-hook-chart"))
