@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import pod_index_of, run_modes
+from kubefort_coordinator.engine import journal
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.phases.hosts import Preflight
 from kubefort_coordinator.pki.held_keys import Files, complete_versions
@@ -79,6 +80,13 @@ class LearnKeys(Phase):
         return DONE
 
 
+def _close(coordinator: Coordinator, kind: str) -> None:
+    """Keep the stopped operations of a kind from being resumed. The hosts are further than their journals."""
+    for record in coordinator.records.operations():
+        if record.state.kind == kind and record.state.status in ("aborted", "failed", "paused") and not record.deferred:
+            journal.update(coordinator.records, record, status="aborted", phases=(), hint="")
+
+
 def _is_present(coordinator: Coordinator, host: HostRecord) -> bool:
     return bool(host.key_hashes and not host.leaving and coordinator.sessions.session(host.name).connections)
 
@@ -123,6 +131,7 @@ def _learn_cluster_keys(coordinator: Coordinator, keys: list[Key], held: Mapping
             for name, content in secrets.items():
                 coordinator.pki.import_secret(name, content, version)
 
+    _close(coordinator, "rotate")
     rotating = tuple(key for key in SECRETS if furthest[key] % 3)
     step = max(furthest[key] % 3 for key in SECRETS)
     done = STEPS[max(step - 1, 0)]  # the rotation repeats the step that was in progress
@@ -266,6 +275,7 @@ def _learn_cluster_version(coordinator: Coordinator, held: Mapping[str, NodeSpec
         coordinator.publisher.update_host(host.name, version="" if own == version else own, node_upgrade=None)
     cluster = replace(records.require_cluster().cluster, kubernetes_version=version)
     coordinator.publisher.update_cluster(cluster=cluster, upgrade=None, health_baseline=None)
+    _close(coordinator, "upgrade")
 
 
 def _is_synced(coordinator: Coordinator, host: HostRecord) -> bool:

@@ -76,6 +76,21 @@ async def test_keys_of_two_rotations_are_learned_and_can_be_rotated_again(backed
     )
 
 
+async def test_a_rotation_that_finished_after_the_backup_is_not_resumed_in_place_of_a_new_one(
+    backed_up: Running,
+) -> None:
+    world = backed_up.world
+    await world.host_named("cp-2").stop()
+    state = await backed_up.start("rotate", RotateArguments(("encryption",), token_refresh_s=0.0))
+    await back_up(backed_up)
+    world.host_named("cp-2").start()
+    assert (await backed_up.end(state.id)).error == ""
+    await lose_and_restore(backed_up)
+    assert (await confirm(backed_up)).error == ""
+    await rotate(backed_up, ("encryption",))
+    assert world.coordinator.records.require_cluster().key_versions == {"encryption": 3}
+
+
 async def test_a_ca_that_only_the_lost_coordinator_could_sign_with_is_dropped(backed_up: Running) -> None:
     await rotate(backed_up, ("etcd", "encryption"), "accept")
     before = secrets(backed_up)
