@@ -60,7 +60,7 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped:
         return None
-    lost, stopped = [], _stopped_for_restore(coordinator)
+    lost, stopped = [], stopped_for_restore(coordinator)
     for host in _hosts(coordinator):
         no_data = host.name not in stopped if host.etcd is None else damage(coordinator, host.name) is not None
         if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= CONFIRM_S:
@@ -74,7 +74,7 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
     return RebuildEtcdArguments(name) if name is not None else None
 
 
-def _stopped_for_restore(coordinator: Coordinator) -> tuple[str, ...]:
+def stopped_for_restore(coordinator: Coordinator) -> tuple[str, ...]:
     """Return the hosts of an unfinished restore. The operator may have aborted it to go back to their data."""
     restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
     stops = [each for each in restores if any(p.name == STOP_PHASE and p.started for p in each.state.phases)]

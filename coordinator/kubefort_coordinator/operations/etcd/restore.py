@@ -12,7 +12,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RestoreArguments
 
 from kubefort_coordinator.clients.etcd.snapshot_contents import ca_digests
-from kubefort_coordinator.cluster import replication, snapshots
+from kubefort_coordinator.cluster import etcd_repair, replication, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
 from kubefort_coordinator.engine.operation import Kind
@@ -169,8 +169,13 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
         found.append(f"keep {names} powered off until the restore finishes, to prevent a split-brain cluster")
     if arguments.snapshot:
         found += _changes_since(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
-    elif coordinator.records.require_host(arguments.host).etcd is None:
+    elif (member := coordinator.records.require_host(arguments.host).etcd) is None:
         found.append(f"the etcd member on {arguments.host} was stopped earlier; changes made since then will be lost")
+    elif arguments.host in etcd_repair.stopped_for_restore(coordinator) and member.token:
+        found.append(
+            f"{arguments.host} already has the data of an unfinished restore; its earlier data is in "
+            f"/var/lib/etcd/member.before-{member.token}, which this restore does not use"
+        )
     return tuple(found)
 
 

@@ -17,6 +17,7 @@ from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.engine.queue import RECONNECT_S
 from kubefort_coordinator.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.phases.restart import now
 from kubefort_coordinator.state.retention import BEFORE_RESTORE
@@ -56,6 +57,8 @@ class TryRestore(Phase):
         if _is_replaced(coordinator):
             return DONE
         coordinator.hosts.require_unpaused(*self.hosts)
+        if away := [name for name in self.hosts if 0 < coordinator.sessions.disconnected_for(name) < RECONNECT_S]:
+            return Wait(f"the agent on {format_names(away)} to reconnect", 1.0)  # the coordinator may have restarted
         _require_connected(coordinator, self.hosts)
         if blocker := next(filter(None, map(coordinator.fencing.blocker, self.hosts)), ""):
             return Wait(blocker)

@@ -15,7 +15,7 @@ from kubefort.model import reasons
 from kubefort.model.cluster import HostEntry
 from kubefort.model.etcd_operation import RebuildEtcdArguments, RestoreArguments, SnapshotArguments
 from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.spec import EtcdRestore, NodeSpec
+from kubefort.model.spec import EtcdMembership, EtcdRestore, NodeSpec
 from kubefort.model.status import NodeStatus, Pending
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.control import Control
@@ -298,6 +298,9 @@ async def test_a_member_that_an_aborted_restore_stopped_is_not_rebuilt(
     aborted = OperationState("etcd-restore-9", "etcd-restore", "Restore", "aborted", phases)
     coordinator.records.put_operation(OperationRecord(aborted, {}, ("cp-1", "cp-2", "cp-3")))
     assert etcd_repair.member_to_rebuild(coordinator) is None
+    coordinator.publisher.update_host("cp-1", etcd=EtcdMembership((), "new", "restored-1"))
+    (warning,) = etcd_restore.warnings(RestoreArguments("cp-1", ("cp-1", "cp-2", "cp-3")), coordinator)
+    assert "member.before-restored-1" in warning
 
 
 @pytest.mark.usefixtures("impatient")
