@@ -59,7 +59,7 @@ from kubefort_agent.resources import (
 from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
 from kubefort_agent.resources.proxy_mode import ProxyMode
 from kubefort_agent.resources.reboot import Rebooted, UpdatedPackages
-from kubefort_agent.resources.trial_restore import TrialRestore
+from kubefort_agent.resources.restore_check import RestoreCheck
 from kubefort_agent.runmodes import run
 
 __all__ = ["Probe", "probes", "resources"]
@@ -189,7 +189,7 @@ def _etcd(context: Context) -> Iterator[Resource]:
     if external_keys:  # request kubelet's CSR with the others, so that the external CA can sign all of them at once
         yield from (each for each in kubelet(context) if isinstance(each, CertificateFiles))
     if not context.spec.cluster.external_etcd:
-        yield from (Directory(ETCD_DATA, 0o700), *_trial_restore(context), *_origin(context), EtcdData())
+        yield from (Directory(ETCD_DATA, 0o700), *_restore_check(context), *_origin(context), EtcdData())
     yield from _changeover(context)
     yield from kubelet(context)
     if context.spec.etcd is not None:
@@ -225,9 +225,9 @@ def _member(context: Context) -> Iterator[Resource]:
     yield from (*server_needs, *member_needs, StopBarrier("etcd", digest(settings)[:12], (api_server,)), member)
 
 
-def _trial_restore(context: Context) -> Iterator[Resource]:
-    if (trial := context.spec.trial_restore) is not None:
-        yield TrialRestore(trial.token, trial.snapshot, _restore_tool(context))
+def _restore_check(context: Context) -> Iterator[Resource]:
+    if (check := context.spec.restore_check) is not None:
+        yield RestoreCheck(check.token, check.snapshot, _restore_tool(context))
 
 
 def _origin(context: Context) -> Iterator[Resource]:

@@ -32,7 +32,7 @@ from kubefort.system import log
 from kubefort_agent.host import boot, facts
 from kubefort_agent.reconcile.converge import Outcome
 from kubefort_agent.reconcile.grace import GracePeriods
-from kubefort_agent.resources import trial_restore
+from kubefort_agent.resources import restore_check
 
 MAX_EVENTS = 500
 SLOW_S = 60.0
@@ -232,7 +232,7 @@ class Report:
             boot_id=self._boot_id,
             booted=self.reboot.booted,
             reboot_required=self.reboot.reasons(),
-            trial_restore=trial_restore.passed(self._root) if spec and spec.trial_restore else "",
+            restore_check=restore_check.passed(self._root) if spec and spec.restore_check else "",
             checks=self._health,
         )
 

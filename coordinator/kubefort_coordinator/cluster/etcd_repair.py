@@ -75,7 +75,7 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
 
 
 def stopped_for_restore(coordinator: Coordinator) -> tuple[str, ...]:
-    """Return the hosts of an unfinished restore. The operator may have aborted it to go back to their data."""
+    """Return the hosts of an unfinished restore. The operator may have aborted it to restore their data."""
     restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
     stops = [each for each in restores if any(p.name == STOP_PHASE and p.started for p in each.state.phases)]
     return stops[-1].hosts if stops and stops[-1].state.status != "succeeded" else ()

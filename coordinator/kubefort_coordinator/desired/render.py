@@ -233,7 +233,7 @@ def render(
         else None,
         smoke_test=host.smoke_test,
         snapshots=host.snapshots,
-        trial_restore=host.trial_restore,
+        restore_check=host.restore_check,
         term=record.term,
         adopted=host.adopted,
         store_epoch=record.store_epoch,

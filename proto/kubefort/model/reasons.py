@@ -30,7 +30,7 @@ IMPORT_FAILED = "ImportFailed"
 SMOKE_TEST_FAILED = "SmokeTestFailed"
 """A new binary or image could not be executed, or reported the wrong version. The agent does not try again."""
 
-TRIAL_RESTORE_FAILED = "TrialRestoreFailed"
+RESTORE_CHECK_FAILED = "RestoreCheckFailed"
 """The host cannot restore etcd from the requested snapshot, or from its own data."""
 
 SELF_UPGRADE_ROLLED_BACK = "SelfUpgradeRolledBack"

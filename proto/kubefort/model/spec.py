@@ -82,7 +82,7 @@ class EtcdRestore(Document, frozen=True):
     behind: int = 0
 
 
-class TrialRestore(Document, frozen=True):
+class RestoreCheck(Document, frozen=True):
     """A request to test a restore while the old etcd still runs. The host reports `token` once the test has passed."""
 
     token: str
@@ -189,7 +189,7 @@ class NodeSpec(Document, frozen=True):
             reads them, to learn what happened after its backup.
         renew_before: Certificates issued before this Unix time are renewed.
         snapshots: The encrypted etcd snapshots that this host stores for the coordinator.
-        trial_restore: Set on the host that is about to restore etcd.
+        restore_check: Set on the host that is about to restore etcd.
         term: The coordinator's term. A coordinator restored from a backup has a higher term than its predecessor.
         containerd: The containerd package version to install now, or "" to keep the installed version.
         adopted: kubeadm set up this host, and Kubefort takes over the existing files.
@@ -223,7 +223,7 @@ class NodeSpec(Document, frozen=True):
     key_versions: dict[Key, tuple[int, ...]] = {}
     renew_before: float = 0.0
     snapshots: tuple[Artifact, ...] = ()
-    trial_restore: TrialRestore | None = None
+    restore_check: RestoreCheck | None = None
     term: int = 0
     self_upgrade: SelfUpgradeSpec | None = None
     reboot: RebootSpec | None = None
@@ -266,7 +266,7 @@ class NodeSpec(Document, frozen=True):
     @property
     def restored_snapshots(self) -> tuple[Artifact, ...]:
         """Return the decrypted snapshots that the host needs for a restore."""
-        sources = (self.trial_restore, self.etcd.restore if self.etcd else None)
+        sources = (self.restore_check, self.etcd.restore if self.etcd else None)
         return tuple(each.snapshot for each in sources if each and each.snapshot)
 
     @property

@@ -176,7 +176,7 @@ class NodeStatus(AgentReport, frozen=True):
         service_networks: The CIDRs in which the host can hold addresses of the pool, or None without a pool.
         booted: The Unix time at which the boot with the ID `boot_id` began, or 0 if it is unknown.
         reboot_required: Each reason why the host requires a reboot, or None if that is not known yet.
-        trial_restore: The token of the spec's trial restore, once that has passed.
+        restore_check: The token of the spec's restore check, once that has passed.
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
     """
 
@@ -197,7 +197,7 @@ class NodeStatus(AgentReport, frozen=True):
     boot_id: Word = ""
     booted: float = 0.0
     reboot_required: tuple[str, ...] | None = None
-    trial_restore: Word = ""
+    restore_check: Word = ""
     checks: tuple[Check, ...] | None = None
     vip_unknown: bool = False
 

@@ -17,7 +17,7 @@ from kubefort.system.etcdutl import BUMP, can_bump
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host
 from kubefort_agent.host.host import CoordinatorSource
-from kubefort_agent.resources import EtcdOrigin, trial_restore
+from kubefort_agent.resources import EtcdOrigin, restore_check
 from kubefort_agent.resources.base import ResourceError
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import save
@@ -99,26 +99,26 @@ async def test_restored_member_has_its_data_and_revisions_keep_increasing(
 
 
 @pytest.mark.parametrize("source", ["snapshot", "own data", "damaged snapshot", "no data"])
-async def test_a_trial_restore_leaves_the_running_member_alone(members: Members, source: str, tmp_path: Path) -> None:
+async def test_a_restore_check_leaves_the_running_member_alone(members: Members, source: str, tmp_path: Path) -> None:
     here, file = host(members, 1 if source == "no data" else 0), tmp_path / "snapshot.db"
     here.source, before = Given(file), sorted(here.path(ETCD_DATA).iterdir())
-    trial = trial_restore.TrialRestore(
+    check = restore_check.RestoreCheck(
         "t", Artifact("snapshot", "s", "a" * 64, 1) if "snapshot" in source else None, TOOL
     )
     async with members.client(0) as client:
         await save(client.snapshot(members.endpoint(0)), file)
         if source in ("snapshot", "own data"):
-            await trial.apply(here)
-            assert (await trial.diff(here), trial_restore.passed(here.root)) == ((), "t")
+            await check.apply(here)
+            assert (await check.diff(here), restore_check.passed(here.root)) == ((), "t")
         else:
             file.write_bytes(file.read_bytes()[:-1] + b"damage")
             with pytest.raises(ResourceError) as caught:
-                await trial.apply(here)
-            assert (caught.value.reason, trial_restore.passed(here.root)) == (reasons.TRIAL_RESTORE_FAILED, "")
+                await check.apply(here)
+            assert (caught.value.reason, restore_check.passed(here.root)) == (reasons.RESTORE_CHECK_FAILED, "")
         assert await client.get("/registry/3") == b"3"
-    for step in await trial.undo(here):
+    for step in await check.undo(here):
         await step.run(here)
-    assert (sorted(here.path(ETCD_DATA).iterdir()), trial_restore.passed(here.root)) == (before, "")
+    assert (sorted(here.path(ETCD_DATA).iterdir()), restore_check.passed(here.root)) == (before, "")
 
 
 async def test_member_of_the_old_cluster_joins_after_its_data_is_renamed(members: Members) -> None:

@@ -222,7 +222,7 @@ class Host:
                 preflight=self.preflight,
                 certificates=certificates,
                 runtime=self.runtime,
-                trial_restore=spec.trial_restore.token if spec.trial_restore else "",
+                restore_check=spec.restore_check.token if spec.restore_check else "",
             )
             await call.write(fleet_pb2.ConnectRequest(status=document.encode(self.fault(spec, status))))
 

@@ -201,9 +201,9 @@ def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
 
 
 def ended(coordinator: Coordinator) -> None:
-    """Have the host delete its decrypted snapshot, and let a resumed restore judge the quorum afresh."""
+    """Have the host delete its decrypted snapshot, and let a resumed restore check the quorum again."""
     for host in coordinator.records.control_plane_hosts():
-        coordinator.publisher.update_host(host.name, trial_restore=None)
+        coordinator.publisher.update_host(host.name, restore_check=None)
     if (record := coordinator.records.cluster()) is not None:
         coordinator.timers.reset("etcd-unreachable", record.etcd_token)
 

@@ -9,7 +9,7 @@ import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint, split_endpoint
 from kubefort.model import reasons
-from kubefort.model.spec import EtcdMembership, EtcdRestore, TrialRestore
+from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
 
 from kubefort_coordinator.cluster import etcd_repair, snapshots
 from kubefort_coordinator.cluster.etcd_members import peer_url
@@ -64,13 +64,13 @@ class TryRestore(Phase):
             return Wait(blocker)
         source = coordinator.records.require_snapshot(self.snapshot).data if self.snapshot else None
         with coordinator.publisher.transaction():
-            coordinator.publisher.update_host(self.host, trial_restore=TrialRestore(token, source))
+            coordinator.publisher.update_host(self.host, restore_check=RestoreCheck(token, source))
             coordinator.publisher.advance_stage(self.host, "etcd")
         status = coordinator.sessions.session(self.host).status
         if status is not None and status.observed_generation == coordinator.publisher.generation(self.host):
-            if status.trial_restore == token:
+            if status.restore_check == token:
                 return DONE
-            for failure in status.pending_with(reasons.TRIAL_RESTORE_FAILED):
+            for failure in status.pending_with(reasons.RESTORE_CHECK_FAILED):
                 raise KubefortError(
                     f"cannot restore etcd on {self.host}, so nothing was stopped: {failure.message}",
                     "fix the cause and re-run the command, or restore from another snapshot or host",
@@ -217,7 +217,7 @@ class RestoreEtcd(Phase):
         if record.restored != record.etcd_token:
             with coordinator.publisher.transaction():
                 coordinator.publisher.update_host(
-                    host.name, etcd=msgspec.structs.replace(host.etcd, restore=None), trial_restore=None
+                    host.name, etcd=msgspec.structs.replace(host.etcd, restore=None), restore_check=None
                 )
                 coordinator.publisher.update_cluster(restored=record.etcd_token, first=host.name, revision=revision)
                 for each in coordinator.records.hosts():  # a kubelet registers its node only when it starts

@@ -9,10 +9,10 @@ from kubefort.model.keys import Key, KeyStep
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
+    RestoreCheck,
     SelfUpgradeSpec,
     SmokeTestSpec,
     Stage,
-    TrialRestore,
     VipAuthMode,
     VipKey,
 )
@@ -97,7 +97,7 @@ class HostChanges(TypedDict, total=False):
     renew_before: float
     observed_generation: int
     snapshots: tuple[Artifact, ...]
-    trial_restore: TrialRestore | None
+    restore_check: RestoreCheck | None
     self_upgrade: SelfUpgradeSpec | None
     self_upgrade_error: str
     reboot: RebootState

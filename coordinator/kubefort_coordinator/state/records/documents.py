@@ -15,10 +15,10 @@ from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
     RebootSpec,
+    RestoreCheck,
     SelfUpgradeSpec,
     SmokeTestSpec,
     Stage,
-    TrialRestore,
     UpgradeStep,
     VipAuthMode,
     VipKey,
@@ -264,7 +264,7 @@ class HostRecord(Document, frozen=True):
         key_step: The host's step in the current key rotation.
         observed_generation: The newest spec generation that the host has reported, and therefore has on disk.
         snapshots: The etcd snapshots that the host keeps.
-        trial_restore: See NodeSpec.
+        restore_check: See NodeSpec.
         self_upgrade: The self-upgrade in progress. `self_upgrade_error` says why the last one failed.
         overrides: See kubefort_coordinator.desired.version_overrides.
         restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
@@ -302,7 +302,7 @@ class HostRecord(Document, frozen=True):
     renew_before: float = 0.0
     observed_generation: int = 0
     snapshots: tuple[Artifact, ...] = ()
-    trial_restore: TrialRestore | None = None
+    restore_check: RestoreCheck | None = None
     self_upgrade: SelfUpgradeSpec | None = None
     self_upgrade_error: str = ""
     reboot: RebootState = RebootState()

@@ -11,9 +11,9 @@ from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
     EtcdRestore,
+    RestoreCheck,
     SelfUpgradeSpec,
     SmokeTestSpec,
-    TrialRestore,
     Upgrade,
 )
 from kubefort.system import files
@@ -46,7 +46,7 @@ def places(artifact: Artifact) -> list[dict[str, Any]]:
         {"self_upgrade": SelfUpgradeSpec(1, "0.2.0~rc1", (artifact,), (), 60)},
         {"self_upgrade": SelfUpgradeSpec(1, "0.2.0~rc1", (), (artifact,), 60)},
         {"etcd": EtcdMembership((), "new", restore=EtcdRestore(artifact))},
-        {"trial_restore": TrialRestore("t", artifact)},
+        {"restore_check": RestoreCheck("t", artifact)},
     ]
 
 

@@ -255,13 +255,13 @@ async def test_a_snapshot_whose_file_is_gone_is_restored_after_its_import(
 async def test_nothing_stops_until_the_host_has_tested_the_restore(running: Running, snapshot: str) -> None:
     await lose_majority(running)
     host, records = running.world.host_named("cp-2"), running.world.coordinator.records
-    host.fault = lambda spec, status: replace(status, trial_restore="")
+    host.fault = lambda spec, status: replace(status, restore_check="")
     begun = await running.start("etcd-restore", RestoreArguments(snapshot=snapshot))
     await running.world.until(lambda: waits_in(running, begun.id, restore_phases.TryRestore.name))
     running.world.server.runner.abort(begun.id)
-    assert records.require_host("cp-2").trial_restore is None, "the host deletes the decrypted snapshot"
-    failure = Pending("trial-restore", reasons.TRIAL_RESTORE_FAILED, "no space left on device")
-    host.fault = lambda spec, status: replace(status, trial_restore="", converged=False, pending=(failure,))
+    assert records.require_host("cp-2").restore_check is None, "the host deletes the decrypted snapshot"
+    failure = Pending("restore-check", reasons.RESTORE_CHECK_FAILED, "no space left on device")
+    host.fault = lambda spec, status: replace(status, restore_check="", converged=False, pending=(failure,))
     assert failure.message in (await perform(running, snapshot=snapshot)).error
     assert not was_stopped(running)
 

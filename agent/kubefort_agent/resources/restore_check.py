@@ -18,13 +18,13 @@ from kubefort_agent.resources.base import Resource, ResourceError
 from kubefort_agent.resources.undo import Undo
 from kubefort_agent.resources.undo_files import RemoveDirectory, RestoreFile
 
-PASSED = STATE / "trial-restore"
+PASSED = STATE / "restore-check"
 MEMBER = ETCD_DATA / "member"
-SCRATCH = ETCD_DATA / f"{etcdcopies.SCRATCH}-trial"
+SCRATCH = ETCD_DATA / f"{etcdcopies.SCRATCH}-check"
 
 
 def passed(root: Path) -> str:
-    """Return the token of the trial restore that has passed on the host with this root directory, or ""."""
+    """Return the token of the restore check that has passed on the host with this root directory, or ""."""
     try:
         return (root / PASSED.relative_to("/")).read_text()
     except FileNotFoundError:
@@ -32,7 +32,7 @@ def passed(root: Path) -> str:
 
 
 @dataclass(frozen=True)
-class TrialRestore(Resource):
+class RestoreCheck(Resource):
     """Restores the snapshot `artifact`, or the member's own data if it is None, on etcd's disk and discards the result.
 
     The decrypted snapshot stays on the host for the real restore, until this resource leaves the spec.
@@ -44,7 +44,7 @@ class TrialRestore(Resource):
 
     @property
     def key(self) -> str:
-        return f"trial-restore {self.token}"
+        return f"restore-check {self.token}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         source = f"snapshot {self.artifact.name}" if self.artifact else MEMBER
@@ -56,7 +56,7 @@ class TrialRestore(Resource):
         except Unavailable:  # the download continues with the next pass
             raise
         except (KubefortError, OSError) as error:
-            raise ResourceError(reasons.TRIAL_RESTORE_FAILED, str(error)) from error
+            raise ResourceError(reasons.RESTORE_CHECK_FAILED, str(error)) from error
         files.write(host.path(PASSED), self.token, 0o600)
 
     async def _restore(self, host: Host) -> None:
@@ -67,7 +67,7 @@ class TrialRestore(Resource):
         await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
         try:
             await etcdutl.restore(
-                tool, source, scratch, "trial", "http://localhost:2380", "trial", copied=not self.artifact
+                tool, source, scratch, "check", "http://localhost:2380", "check", copied=not self.artifact
             )
             if not (await etcdutl.content(tool, scratch / "member/snap/db")).keys:
                 raise KubefortError("the etcd data contains no keys")
