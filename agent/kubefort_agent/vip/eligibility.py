@@ -64,7 +64,7 @@ class Eligibility:
         if (result := self._probe.step(now, ready)) is not None:
             self._state.add(now, result)
         if self._probe.responded:
-            self._state.responded()
+            self._state.responded(now)
         self._status = self._state.status(now)
         if (self.down, self.slow) == before:
             return ""

@@ -29,11 +29,15 @@ k8s.io/apiserver). So a backup's passed checks prove nothing until the holder's 
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The result of one check. `cause` is a HealthStatus.cause, and is empty if the check passed."""
+    """The result of one check. `cause` is a HealthStatus.cause, and is empty if the check passed.
+
+    `serving` means that the server failed the check, but can still answer requests: it and its etcd have responded.
+    """
 
     cause: str
     reason: str
     conclusive: bool = False
+    serving: bool = False
 
 
 class HealthState:
@@ -48,7 +52,7 @@ class HealthState:
         self.last = Result("unknown", "not checked yet")
         self.checks = self.failures = 0
         self._streak = 0
-        self._passed_at = self._steady_since = 0.0
+        self._passed_at = self._served_at = self._steady_since = 0.0
         self._running = False
 
     def add(self, now: float, result: Result) -> None:
@@ -57,15 +61,17 @@ class HealthState:
         self.failures += not passed
         if passed:
             self._steady_since = self._steady_since if self._passing(now) else now
-            self._passed_at, self._running = now, False
+            self._passed_at, self._served_at, self._running = now, now, False
+        elif result.serving:
+            self._served_at = max(self._served_at, now - ETCD_LAG_S)
         self.last = result
         self._streak = self._streak + 1 if (passed if self.down else result.conclusive) else 0
         if self._streak >= (self.settings.rise if self.down else self.settings.fall) or (passed and self.checks == 1):
             self.down, self._streak = not passed, 0
 
-    def responded(self) -> None:
+    def responded(self, now: float) -> None:
         """Note a sign of life during a failed check or after it. The server runs, so it may be waiting for etcd."""
-        self._running = True
+        self._running |= not self.slow(now)
 
     def slow(self, now: float) -> bool:
         """Return whether no check has passed for so long that new connections should go to a better server."""
@@ -73,7 +79,7 @@ class HealthState:
 
     def hopeless(self, now: float) -> bool:
         """Return whether open connections will get no answer. A server that shuts down ends its own."""
-        return (self.down and self.last.cause != "http") or now - self._passed_at >= self.settings.reset_after_s
+        return (self.down and self.last.cause != "http") or now - self._served_at >= self.settings.reset_after_s
 
     def takeover_delay(self, now: float, *, harmless: bool, returning: bool) -> float | None:
         """Return how long a holder must have been slow before this host takes over, or None if it is no better.
@@ -272,9 +278,11 @@ def interpret_response(code: int, body: str) -> Result:
     failed = _FAILED_CHECK.findall(body)
     if failed:
         conclusive = any(name.startswith(_STOPPING_OR_STARTING) for name in failed)
-        return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}", conclusive)
+        # Since Kubernetes 1.25 there are two checks of etcd. If etcd is only slow, one of them often passes.
+        serving = "[+]etcd" in body
+        return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}", conclusive, serving)
     hint = " (anonymous requests are not allowed)" if code in (401, 403) else ""
-    return Result("http", f"HTTP {code}{hint}")
+    return Result("http", f"HTTP {code}{hint}", serving=code == 429)
 
 
 def _refuses(address: str, port: int) -> bool:

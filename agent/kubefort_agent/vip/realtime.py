@@ -89,12 +89,12 @@ def schedule() -> None:
     os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(_PRIORITY))
 
 
-def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]]) -> int:
+def spawn(argv: Sequence[str], file_actions: Sequence[tuple[Any, ...]] = ()) -> int:
     """Start a process with an empty PATH and the highest normal priority, and return its PID. Raises OSError.
 
     posix_spawn blocks until the child has run as far as exec. A busy host delays that without real-time scheduling.
     """
-    start = partial(os.posix_spawn, argv[0], list(argv), {"PATH": ""}, file_actions=file_actions)
+    start = partial(os.posix_spawn, argv[0], list(argv), {"PATH": ""}, file_actions=[*file_actions])
     if os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK != os.SCHED_FIFO:
         return start()
     os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(_PRIORITY))

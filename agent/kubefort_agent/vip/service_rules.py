@@ -17,7 +17,7 @@ from kubefort.system import syscalls
 
 from kubefort_agent.vip.codec import text
 from kubefort_agent.vip.drain import FORWARDED_DSCP, NFT
-from kubefort_agent.vip.realtime import log
+from kubefort_agent.vip.realtime import log, spawn
 
 TABLE = "kubefort_services"
 _TIMEOUT_S = 2.0
@@ -148,7 +148,7 @@ class Rules:
         try:
             # A file, because the rules for many addresses exceed the buffer of a pipe.
             self._path.write_text(self._started[0])
-            self._child = os.posix_spawn(self._nft, (self._nft, "-f", str(self._path)), {"PATH": ""})
+            self._child = spawn((self._nft, "-f", str(self._path)))
             self._descriptor = syscalls.pidfd_open(self._child)
         except OSError as error:
             self._warn(f"cannot run nft ({error.strerror})")

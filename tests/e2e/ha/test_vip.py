@@ -112,7 +112,7 @@ def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Opera
                 until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
                 old = len(load.created)
                 # They are reset after failover.resetAfterSeconds, or would see nothing until the process continues.
-                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 15)
+                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 20)
                 assert load.reconnects >= load.watches
             finally:
                 signal("CONT", process)(host)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.model.vip import VipHealth
-from kubefort_agent.vip.health import ETCD_LAG_S, HealthState, Result
+from kubefort_agent.vip.health import ETCD_LAG_S, HealthState, Result, interpret_response
 from kubefort_agent.vip.machine import Action, Claim, Prepare, Release, Send, State, StateMachine
 
 from tests.support.vip.machine import A, B, C, I, machine, master
@@ -23,7 +23,7 @@ def checked(until: float, stall: tuple[float, float] = (0.0, 0.0), *, running: b
         elif now >= stall[0] + 1.5:
             state.add(now, TIMED_OUT)
             if running:
-                state.responded()
+                state.responded(now)
     return state
 
 
@@ -61,6 +61,27 @@ def test_no_backup_is_better_if_all_stall(
         assert (
             not (shared and holder.slow(now)) or backup.takeover_delay(now, harmless=True, returning=False) is None
         ), now
+
+
+def test_slow_server_stays_slow_until_a_check_passes() -> None:
+    state = checked(STALL + 4, (STALL, 999))
+    state.responded(STALL + 4)
+    assert state.slow(STALL + 4)
+
+
+@pytest.mark.parametrize(
+    ("code", "body", "hopeless"),
+    [
+        (500, "[-]etcd failed\n[-]etcd-readiness failed\n", True),
+        (500, "[+]etcd ok\n[-]etcd-readiness failed\n", False),
+        (500, "[+]etcd ok\n[-]kms-providers failed\n", False),
+        (429, "", False),
+    ],
+)
+def test_unready_server_keeps_its_connections_while_it_can_answer(code: int, body: str, hopeless: bool) -> None:
+    state = checked(STALL)
+    state.add(STALL + 60, interpret_response(code, body))
+    assert (state.slow(STALL + 60), state.hopeless(STALL + 60)) == (True, hopeless)
 
 
 def test_backup_that_was_paused_must_prove_itself_again() -> None:
