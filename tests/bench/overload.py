@@ -173,7 +173,7 @@ def figures(outcome: Outcome) -> Row:
 def row(event: str, outcomes: list[Outcome], **more: float) -> Row:
     """Print and return the figures of (ours, peer)."""
     ours, peer = outcomes
-    for line in ours.broken[:10]:
+    for line in ours.broken[:20]:
         say(f"  broken: {line}")
     found = {"event": event, **figures(ours), **more, "peer": figures(peer)}
     say(json.dumps(found))

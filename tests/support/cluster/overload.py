@@ -160,10 +160,12 @@ class Clients:
         def watch(client: str, connection: HTTPSConnection) -> None:
             query = f"watch=1&fieldSelector=metadata.name%3D{self._names[client]}"
             connection.request("GET", f"{_NAMESPACE}/configmaps?{query}")
-            response = connection.getresponse()
-            while response.status == 200 and (line := response.readline()):
-                if sent := json.loads(line)["object"].get("data", {}).get("sent"):
-                    self._seen[client].append((float(sent), time.monotonic()))
+            response, rest = connection.getresponse(), b""
+            # Unlike readline, read1 tells a connection that was cut off from a watch that the server has ended.
+            while response.status == 200 and (data := response.read1(65536)):
+                *lines, rest = (rest + data).split(b"\n")
+                sent = (json.loads(line)["object"].get("data", {}).get("sent") for line in lines)
+                self._seen[client] += [(float(at), time.monotonic()) for at in sent if at]
 
         self._repeat(lambda: self._attempt("watch", None, watch))
 
