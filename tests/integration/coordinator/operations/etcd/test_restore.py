@@ -207,7 +207,6 @@ async def test_only_control_plane_host_is_restored_onto_an_empty_disk(
     await host.stop()
     coordinator.etcd = Lost(running).of  # type: ignore[method-assign,assignment]
     answer = await host.enrol(await running.world.token("control-plane", host=host.name), bare=True)
-    host.start()
     await running.world.until(lambda: coordinator.records.require_host("cp-1").stage == "etcd")
     state = await perform(running, host="cp-1", hosts=("cp-1",))
     assert (state.status, state.error) == ("succeeded", "")
