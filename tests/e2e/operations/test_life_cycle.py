@@ -1,0 +1,133 @@
+"""The life of one cluster: bootstrap, upgrade, rollback, new settings, new run modes, overload and a disaster.
+
+The tests share the cluster and run in order.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.support.cluster import checks, restores, web
+from tests.support.cluster.operator import CLUSTER_FILE, Operator
+from tests.support.cluster.run_modes import COMPONENTS, active_modes
+
+pytestmark = pytest.mark.timeout(1200)
+
+OLD, NEW = PREVIOUS_MINOR, CURRENT
+NEW_BUNDLE = "/root/bundle-new"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    web.deploy(operator)
+    yield operator
+    print(operator.steps.table())
+
+
+def listed(operator: Operator, *command: str) -> Any:
+    return json.loads(operator.first.run("kfctl", *command, "-o", "json"))
+
+
+def test_one_bootstrap_creates_all_hosts_and_uses_up_its_tokens(operator: Operator) -> None:
+    checks.cluster_works(operator)
+    checks.nothing_to_change(operator)
+    operations = listed(operator, "operation", "list")
+    assert [(each["kind"], each["status"]) for each in operations] == [("bootstrap", "succeeded")]
+    tokens = sorted((each["role"], each["usesLeft"]) for each in listed(operator, "token", "list"))
+    assert tokens == [("control-plane", 1), ("worker", 1)], "only those of the join commands that init printed last"
+
+
+def test_upgrade_causes_no_downtime(operator: Operator) -> None:
+    operator.first.put(bundle.ensure(NEW), NEW_BUNDLE)
+    with web.no_downtime(operator, "upgrade"):
+        operator.kfctl("upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=900)
+    assert checks.kubelets(operator) == {NEW}
+    pods = operator.get("pods", "--namespace=kube-system")["items"]
+    images = {c["image"].rpartition("/")[2] for pod in pods for c in pod["spec"]["containers"]}
+    assert not any(OLD in image for image in images), images
+    checks.cluster_works(operator)
+    checks.nothing_to_change(operator)
+    assert "already" in operator.kfctl("upgrade", "plan", NEW)
+
+
+def test_rollback_causes_no_downtime(operator: Operator) -> None:
+    plan = listed(operator, "upgrade", "rollback", "--dry-run")
+    assert {host["to"] for host in plan["hosts"]} == {OLD}
+    assert any(phase["lastTook"] > 0 for phase in plan["phases"])
+    assert checks.kubelets(operator) == {NEW}, "a dry run changes nothing"
+    with web.no_downtime(operator, "rollback"):
+        operator.kfctl("upgrade", "rollback", timeout=900)
+    assert checks.kubelets(operator) == {OLD}
+    checks.healthy(operator)
+
+
+def test_new_settings_cause_no_downtime(operator: Operator) -> None:
+    operator.settings |= {
+        "components": {"kube-apiserver": {"extraArgs": {"event-ttl": "2h"}}},
+        "kubelet": {"maxPods": 42},
+    }
+    operator.first.write(CLUSTER_FILE, operator.cluster_file())
+    with web.no_downtime(operator, "new settings"):
+        operator.kfctl("apply", "-f", CLUSTER_FILE)
+    for host in operator.control_planes:
+        assert "--event-ttl=2h" in host.run("pgrep", "-ax", "kube-apiserver")
+    for host in operator.hosts:
+        running = json.loads(operator.kubectl("get", f"--raw=/api/v1/nodes/{host.name}/proxy/configz"))
+        assert running["kubeletconfig"]["maxPods"] == 42
+    operator.kfctl("plan", "-f", CLUSTER_FILE)  # exits with 3 if changes remain
+
+
+def test_conversion_causes_no_downtime_and_keeps_the_etcd_members(operator: Operator) -> None:
+    def members() -> dict[str, int]:
+        found = json.loads(checks.etcdctl(operator, "member", "list", "-w", "json"))["members"]
+        return {member["name"]: member["ID"] for member in found}
+
+    before, modes = members(), {"cp1": "static-pod", "cp2": "systemd", "cp3": "docker"}
+    with web.no_downtime(operator, "conversion"):
+        for name in ("cp2", "cp3"):
+            operator.kfctl("convert", "--component=all", f"--to={modes[name]}", f"--host={name}")
+    for host in operator.control_planes:
+        assert [active_modes(host, each) for each in COMPONENTS] == [[modes[host.name]]] * len(COMPONENTS)
+    assert members() == before
+    checks.healthy(operator)
+
+
+def test_backup_and_snapshot_bring_back_a_lost_coordinator_and_a_lost_quorum(
+    operator: Operator, lab: Lab, tmp_path: Path
+) -> None:
+    coordinator, survivor, third = operator.control_planes
+    worker = operator.workers[0].name
+    operator.kubectl("create", "secret", "generic", "saved", "--from-literal=word=kept")
+    operator.kfctl("etcd", "snapshot", "save", "last")
+    backup = restores.back_up(coordinator, tmp_path)
+    operator.kubectl("create", "secret", "generic", "too-late")
+    pod = checks.echo_pods(operator)[worker]
+
+    lab.cut_power(coordinator, third)
+    operator.control_planes[:] = [survivor]
+    restores.restore_coordinator(operator, survivor, backup)
+    operator.retry("the agents find the coordinator", lambda: restores.connected(survivor) == {"cp2", worker}, 300)
+    operator.kfctl("coordinator", "confirm", "--yes")
+    operator.kfctl("etcd", "snapshot", "add", "/var/lib/kubefort/snapshots/last.db.gz.age")
+    with operator.steps.step("kfctl etcd restore"):
+        operator.kfctl("etcd", "restore", "last", "--yes", timeout=900)
+    for lost in (coordinator, third):
+        operator.kfctl("reset", lost.name, "--force", "--yes")
+
+    secrets = {each["metadata"]["name"]: each["data"] for each in operator.get("secrets")["items"]}
+    assert secrets == {"saved": {"word": base64.b64encode(b"kept").decode()}}
+    checks.nodes_ready(operator)
+    checks.etcd_healthy(operator)
+    checks.nothing_to_change(operator)
+    assert checks.echo_pods(operator)[worker] == pod, "the workload must keep running"
