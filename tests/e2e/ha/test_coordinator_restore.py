@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import Host, Lab, bundle
+from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
-from tests.support.cluster.operator import BUNDLE, Operator
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.restores import back_up, connected, download, restore_coordinator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
-SECRET = {"KUBEFORT_PASSPHRASE": "correct horse battery staple"}
-BACKUP, SNAPSHOT = "/root/coordinator.age", "/root/etcd.db.gz.age"
+SNAPSHOT = "/root/etcd.db.gz.age"
 ENCRYPTION_CONFIG = "/var/lib/kubefort/secrets/encryption-config"
 
 
@@ -30,36 +30,14 @@ def operator(lab: Lab) -> Operator:
     return operator
 
 
-def restore(operator: Operator, host: Host, backup: Path) -> None:
-    """Restore the coordinator from a backup on the host."""
-    host.put(backup, BACKUP)
-    host.put(bundle.ensure(operator.version), BUNDLE)
-    with operator.steps.step(f"kfctl coordinator restore on {host.name}"):
-        host.run("kfctl", "coordinator", "restore", BACKUP, env=SECRET, timeout=300)
-    host.run("kfctl", "bundle", "add", BUNDLE, timeout=300)
-
-
-def download(host: Host, remote: str, local: Path) -> None:
-    """Copy a file from a host to the local machine."""
-    host.get(remote, local.parent)
-    (local.parent / remote.lstrip("/")).rename(local)
-
-
-def connected(host: Host) -> set[str]:
-    """Return the names of the hosts that are connected to the coordinator on `host`."""
-    return {each["name"] for each in json.loads(host.run("kfctl", "nodes", "-o", "json")) if each["connected"]}
-
-
 def test_coordinator_is_restored_on_another_control_plane_host(operator: Operator, lab: Lab, tmp_path: Path) -> None:
     lost, successor = operator.control_planes[:2]
-    lost.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
-    assert lost.run("stat", "--format=%a", BACKUP).strip() == "600"
-    download(lost, BACKUP, tmp_path / "backup")
+    backup = back_up(lost, tmp_path)
     operator.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
     lost.run("kfctl", "certs", "rotate-encryption-key", timeout=1200)
     config = successor.run("cat", ENCRYPTION_CONFIG)
     lab.cut_power(lost)
-    restore(operator, successor, tmp_path / "backup")
+    restore_coordinator(operator, successor, backup)
     others = {host.name for host in operator.hosts if host is not lost}
     operator.retry("every agent finds the coordinator", lambda: connected(successor) == others, 300)
     successor.run("kfctl", "coordinator", "confirm", "--yes", timeout=300)
@@ -78,9 +56,8 @@ def test_cluster_is_restored_on_new_host_after_losing_all_control_planes(
     coordinator, worker = operator.first, operator.workers[0]
     operator.kubectl("create", "configmap", "saved")
     coordinator.run("kfctl", "etcd", "snapshot", "save", "last", timeout=300)
-    coordinator.run("kfctl", "coordinator", "backup", BACKUP, env=SECRET, timeout=120)
-    download(coordinator, "/var/lib/kubefort/coordinator/snapshots/last.db.gz.age", tmp_path / "snapshot")
-    download(coordinator, BACKUP, tmp_path / "backup")
+    backup = back_up(coordinator, tmp_path)
+    snapshot = download(coordinator, "/var/lib/kubefort/coordinator/snapshots/last.db.gz.age", tmp_path)
     pods = checks.echo_pods(operator)
     gone = list(operator.control_planes)
     lab.cut_power(*gone)
@@ -88,9 +65,9 @@ def test_cluster_is_restored_on_new_host_after_losing_all_control_planes(
     new = lab.create("cp9", operator.suite)
     operator.control_planes[:] = [new]
     operator.install_on(new)
-    restore(operator, new, tmp_path / "backup")
+    restore_coordinator(operator, new, backup)
     new.run("kfctl", "coordinator", "confirm", "--yes", timeout=300)
-    new.put(tmp_path / "snapshot", SNAPSHOT)
+    new.put(snapshot, SNAPSHOT)
     new.run("kfctl", "etcd", "snapshot", "add", SNAPSHOT, "kept-elsewhere", timeout=300)
     worker.run(*operator.token("worker", f"--host={worker.name}"), timeout=300)
     with BackgroundCommand(new, *operator.token("control-plane")):

@@ -1,4 +1,4 @@
-"""The life of one cluster: bootstrap, upgrade, rollback, new settings, new run modes, overload and a disaster.
+"""The life of one cluster: bootstrap, upgrade, rollback, overload, new settings, new run modes and a disaster.
 
 The tests share the cluster and run in order.
 """
@@ -15,7 +15,7 @@ import pytest
 
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
-from tests.support.cluster import checks, restores, web
+from tests.support.cluster import checks, overload, restores, web
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 from tests.support.cluster.run_modes import COMPONENTS, active_modes
 
@@ -70,6 +70,11 @@ def test_rollback_causes_no_downtime(operator: Operator) -> None:
         operator.kfctl("upgrade", "rollback", timeout=900)
     assert checks.kubelets(operator) == {OLD}
     checks.healthy(operator)
+
+
+def test_stalls_and_overload_break_no_connection_and_cause_no_false_error(operator: Operator) -> None:
+    with operator.steps.step("stalls and overload"):
+        overload.short_check(operator)
 
 
 def test_new_settings_cause_no_downtime(operator: Operator) -> None:
