@@ -145,8 +145,9 @@ class Host:
                 held.append(self.world.coordinator.credentials.secret(name, self.name))
 
     def start(self) -> None:
-        """Connect, and reconnect whenever the stream breaks."""
-        self.task = asyncio.create_task(self._run())
+        """Connect, and reconnect whenever the stream breaks. A host has one agent: two would contest its identity."""
+        if self.task is None or self.task.done() or self.task.cancelling():
+            self.task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
         """Disconnect, as when the host is switched off."""
