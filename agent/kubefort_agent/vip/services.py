@@ -126,7 +126,12 @@ class Services:
         self._stalled = False
         for responder, frame in questions:
             entry = self._election.entries.get(arp.parse_question(frame))
-            if entry is not None and entry.held and self._responder(entry) is responder:
+            if entry is None or not entry.held or self._responder(entry) is not responder:
+                continue
+            if entry.rank == UNABLE and frame.startswith(arp.probe(frame[6:12], entry.address)):
+                # Only a node that can forward probes. A paused host's spec may not list that node as a peer.
+                entry.present, self._decide_at = False, 0.0
+            else:
                 responder.send([arp.answer(responder.link.mac, frame)])
         while self._repeats and now >= self._repeats[0][0]:
             self._announce(self._repeats.pop(0)[1], forms=1)

@@ -166,6 +166,23 @@ def test_a_node_that_cannot_forward_takes_nothing_and_keeps_what_no_other_can_ta
 
 
 @slow
+def test_a_holder_that_cannot_forward_gives_way_to_a_candidate_that_it_does_not_know(lab: Lab) -> None:
+    """The holder is paused, so only the other node learns that the pod has moved."""
+    cluster = Cluster(lab, 2, [*pool(1), *pool(1, ipv6=True)])
+    one, two = cluster.nodes
+    one.write(entries(cluster.addresses, one))
+    one.start()
+    cluster.wait_holder(one, absent=[two])
+    one.forwards([])
+    wait_for(lambda: one.status()["unable"], "the holder has no endpoint")
+    two.write(entries(cluster.addresses, two, draining=[one], revision=1))
+    two.start()
+    cluster.wait_holder(two, absent=[one])
+    assert one.held() == set()
+    assert all(map(cluster.answers, cluster.addresses))
+
+
+@slow
 def test_a_late_agent_costs_one_move_and_no_connection(lab: Lab) -> None:
     cluster = Cluster(lab, 2, pool(1)).start()
     one, two = cluster.nodes
