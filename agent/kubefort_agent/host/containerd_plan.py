@@ -14,7 +14,7 @@ from kubefort.system.process import run
 from kubefort_agent.host import containerd_config as reading
 from kubefort_agent.host.containerd_config import DROP_INS, Config, Document, Release
 from kubefort_agent.host.containerd_merge import Needs, Surroundings, conflicts, differences, merge
-from kubefort_agent.host.edits import Edits, changed_keys, local, read
+from kubefort_agent.host.edits import Edits, local, read
 from kubefort_agent.host.syntaxes import TOML
 
 PLUGIN_DIRECTORIES = ("/usr/lib/cni", "/usr/libexec/cni")
@@ -39,11 +39,6 @@ class Plan:
     @property
     def differences(self) -> tuple[str, ...]:
         return tuple(line for found, wanted in self.changed for line in differences(found, wanted))
-
-    def adds_password(self, document: Document) -> bool:
-        """Return whether one of the wanted files has a password that is not the owner's."""
-        owners = next(each for each in self.owners.documents if each.path == document.path)
-        return any(key[-1] == "password" for key in changed_keys(owners.data, document.data))
 
 
 def distribution_plugins(root: Path) -> list[str]:

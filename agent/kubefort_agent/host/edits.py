@@ -102,8 +102,10 @@ class Record(msgspec.Struct, frozen=True):
         original: The owner's text; None if Kubefort created the file.
         written: The text with Kubefort's keys.
         replaced: The text that the edit replaced. The file still has this text if the agent died before writing it.
-        mode: The owner's mode. While `private` is set, the file lacks its permissions for other users.
+        mode: The owner's mode.
         created: The directories that were created for the file, deepest first.
+        private: Whether only the file's owner may access it. It begins when Kubefort adds a password, and ends when
+            no password is left: the owner may have copied that one, or relied on the mode for another.
     """
 
     original: bytes | None
@@ -160,10 +162,16 @@ class Edits:
         """Return the text that `write` would write."""
         return self._syntax.render(self.original(path) or b"", wanted)
 
-    def write(self, path: str, wanted: Data, *, private: bool = False) -> None:
-        """Give the file the content `wanted`. Its comments and owner are kept, and its mode unless it is `private`."""
+    def exposed(self) -> list[str]:
+        """Return the private files to which other users have been given access."""
+        private = ((path, local(self._root, path)) for path, record in self.records.items() if record.private)
+        return [path for path, file in private if file.exists() and file.stat().st_mode & 0o077]
+
+    def write(self, path: str, wanted: Data) -> None:
+        """Give the file the content `wanted`. Its comments and owner are kept, and its mode unless it is private."""
         file, text, earlier = local(self._root, path), self.render(path, wanted), self.records.get(path)
         was_private = earlier is not None and earlier.private
+        private = _adds_password({} if was_private else self.original_content(path), wanted)
         mode = file.stat().st_mode & 0o7777 if file.exists() and not was_private else earlier.mode if earlier else 0o644
         missing = tuple(str(each) for each in Path(path).parents if not local(self._root, str(each)).exists())
         created = earlier.created if earlier else missing
@@ -187,12 +195,16 @@ class Edits:
                 files.remove(file)
             elif read(self._root, path) not in (None, original):
                 files.rewrite(file, original)
-            if record.private and file.exists():
+            if record.private and file.exists() and not _adds_password({}, self._syntax.parse(original or b"", path)):
                 file.chmod(record.mode)
             for directory in record.created:
                 _remove_if_empty(local(self._root, directory))
         files.remove(self.path)
         _remove_if_empty(self.path.parent)
+
+
+def _adds_password(old: Data, new: Data) -> bool:
+    return any(key[-1] == "password" and get(new, key) for key in changed_keys(old, new))
 
 
 def _remove_if_empty(directory: Path) -> None:

@@ -13,7 +13,7 @@ from kubefort_agent.host import Host, containerd_config, containerd_plan
 from kubefort_agent.host.containerd_config import CERTS, CONFIG, DROP_INS, SOCKET, UNIT
 from kubefort_agent.host.containerd_merge import Needs
 from kubefort_agent.host.containerd_plan import Plan
-from kubefort_agent.host.edits import Data, Edits, changed_keys, read
+from kubefort_agent.host.edits import Data, Edits, changed_keys, local, read
 from kubefort_agent.host.syntaxes import YAML
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.binary import LINKS
@@ -56,7 +56,7 @@ class ContainerdConfig(Resource):
             )
         if not planned.changed and host.path(RESTART_DUE).exists():
             return (f"{UNIT}: was started with an older configuration",)
-        return planned.differences
+        return (*planned.differences, *(f"{path}: other users can access it" for path in planned.edits.exposed()))
 
     async def _plan(self, host: Host) -> Plan:
         planned = containerd_plan.plan(host.root, self.needs, self.bundled or await host.containerd.version())
@@ -64,10 +64,15 @@ class ContainerdConfig(Resource):
 
     async def apply(self, host: Host) -> None:
         planned = await self._plan(host)
+        exposed = planned.edits.exposed()
+        for file in (local(host.root, path) for path in exposed):
+            file.chmod(file.stat().st_mode & 0o700)
+        if exposed and not planned.changed and not host.path(RESTART_DUE).exists():
+            return
         await containerd_plan.validate(planned)
         files.write(host.path(RESTART_DUE), b"")
         for _, wanted in planned.changed:
-            planned.edits.write(wanted.path, wanted.data, private=planned.adds_password(wanted))
+            planned.edits.write(wanted.path, wanted.data)
         if self.bundled:
             forget_start(host, UNIT)
         else:

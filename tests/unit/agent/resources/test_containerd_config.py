@@ -215,3 +215,31 @@ async def test_cni_configuration_that_would_win_is_refused(host: Host, place: Pl
     assert await other_networks(host, spec) == []
     place("/etc/cni/net.d/10-calico.conflist", "{}")
     assert [(each.name, each.severity) for each in await other_networks(host, spec)] == [("CNIConfig", "error")]
+
+
+MIRROR = ContainerdConfig(dataclasses.replace(RESOURCE.needs, mirror_logins=(("m.example", "robot", "/password"),)))
+
+
+async def test_a_mirrors_password_stays_private_if_the_owner_has_typed_it_in(host: Host, place: Place) -> None:
+    file, password = place(CONFIG, OWN), place("/password", "EXAMPLE-1")
+    file.chmod(0o644)
+    await converge(host, MIRROR)
+    file.write_text(file.read_text().replace("EXAMPLE-1", "EXAMPLE-2"))
+    await converge(host, MIRROR)
+    password.write_text("EXAMPLE-2")
+    await converge(host, MIRROR)
+    assert ("EXAMPLE-2" in file.read_text(), file.stat().st_mode & 0o777) == (True, 0o600)
+    await undo(host)
+    assert ("EXAMPLE-2" in file.read_text(), file.stat().st_mode & 0o777) == (True, 0o600)
+
+
+async def test_access_to_a_mirrors_password_is_taken_away_again(host: Host, place: Place) -> None:
+    file = place(CONFIG, OWN)
+    file.chmod(0o640)
+    place("/password", "EXAMPLE-1")
+    await converge(host, MIRROR)
+    file.chmod(0o644)
+    assert await converge(host, MIRROR) == (f"{CONFIG}: other users can access it",)
+    assert file.stat().st_mode & 0o777 == 0o600
+    await undo(host)
+    assert (file.read_text(), file.stat().st_mode & 0o777) == (OWN, 0o640)
