@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port, local_api
-from kubefort.kubeadm.flags import CLIENT_PORT, loopback
+from kubefort.kubeadm.flags import local_etcd
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model import vip as vipfile
 from kubefort.model.cluster import VirtualIP
@@ -90,7 +90,7 @@ def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
         ca_digest=spec.secrets.get("pki/ca.crt", ""),
         move_after_s=move,
         reset_after_s=reset,
-        etcd=(loopback(spec.node.address), CLIENT_PORT) if own_etcd else None,
+        etcd=local_etcd(cluster, spec.node.address) if own_etcd else None,
     )
     if spec.balancer is None or cluster.load_balancer not in BALANCERS:
         return direct

@@ -87,6 +87,9 @@ def component_problems(cluster: Cluster, hosts: Sequence[HostEntry], reserved: C
                 found.append(Problem(f"{path}.extraArgs", f'"{flag}" must be a flag without leading dashes'))
             elif any("\0" in each for each in flag_values(value)):
                 found.append(Problem(child(f"{path}.extraArgs", flag), "must not contain a null character"))
+            elif name not in PORTS and any(HOST_ADDRESS in each for each in flag_values(value)):
+                message = f"{HOST_ADDRESS} applies only to {', '.join(PORTS)}"
+                found.append(Problem(child(f"{path}.extraArgs", flag), message))
         for variable in settings.extra_envs:
             if not re.fullmatch(r"[A-Za-z_]\w*", variable, re.ASCII):
                 found.append(Problem(f"{path}.extraEnvs", f'"{variable}" is not the name of an environment variable'))

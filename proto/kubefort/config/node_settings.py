@@ -196,7 +196,7 @@ def _dropped(cluster: Cluster, found: Mapping[str, Any], minor: int) -> Iterator
     """Yield a warning if a setting replaces a whole default of the kubelet, and leaves out a part of it."""
     flags = cluster.component("kubelet").extra_args
     signals = [each.partition("<")[0].strip() for each in items(flags.get("eviction-hard"))]
-    if not signals and not (minor >= MERGES_EVICTION and "mergeDefaultEvictionSettings" in found):
+    if not signals and not (minor >= MERGES_EVICTION and found.get("mergeDefaultEvictionSettings")):
         signals = [*found.get("evictionHard", ())]
     if any(map(_SIGNALS.fullmatch, signals)) and (
         lost := [f"{name}: {value}" for name, value in _DEFAULT_EVICTION.items() if name not in signals]

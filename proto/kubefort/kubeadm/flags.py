@@ -160,12 +160,12 @@ def local_metrics(urls: FlagValue) -> Listener | None:
     return min(listeners(urls, "http"), key=lambda each: each.host not in (*ANY_ADDRESS, *LOOPBACKS), default=None)
 
 
-def _local_etcd(cluster: Cluster, address: str) -> str:
-    """Return the URL at which the API server reaches its host's etcd member: on loopback, if etcd listens there."""
+def local_etcd(cluster: Cluster, address: str) -> tuple[str, int]:
+    """Return the address at which the API server reaches its host's etcd member: on loopback, if etcd listens there."""
     urls = on_host(cluster.component("etcd"), address).flag("listen-client-urls")
     hosts = {each.host for each in listeners(urls, "https") if each.port == CLIENT_PORT}
     local = loopback(address) if not hosts or hosts & {*ANY_ADDRESS, loopback(address), "localhost"} else address
-    return f"https://{host_port(local, CLIENT_PORT)}"
+    return local, CLIENT_PORT
 
 
 def health_listener(component: str, cluster: Cluster, address: str) -> Listener:
@@ -219,7 +219,7 @@ def _api_server(cluster: Cluster, address: str) -> dict[str, str]:
         "etcd-cafile": f"{PKI}/etcd/ca.crt",
         "etcd-certfile": f"{PKI}/apiserver-etcd-client.crt",
         "etcd-keyfile": f"{PKI}/apiserver-etcd-client.key",
-        "etcd-servers": ",".join(cluster.external_etcd) or _local_etcd(cluster, address),
+        "etcd-servers": ",".join(cluster.external_etcd) or f"https://{host_port(*local_etcd(cluster, address))}",
         "kubelet-client-certificate": f"{PKI}/apiserver-kubelet-client.crt",
         "kubelet-client-key": f"{PKI}/apiserver-kubelet-client.key",
         "kubelet-preferred-address-types": "InternalIP,ExternalIP,Hostname",

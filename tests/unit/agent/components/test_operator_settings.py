@@ -16,6 +16,7 @@ from kubefort.model.cluster import ComponentSettings, RunMode, Volume
 from kubefort.model.spec import Artifact
 from kubefort_agent.components import Context, component
 from kubefort_agent.components.probes import probes
+from kubefort_agent.components.vip import vip_health
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources.volume_source import VolumeSource
@@ -106,6 +107,7 @@ def test_each_host_listens_and_is_checked_at_its_address(name: str, address: str
 def test_api_server_follows_etcd_away_from_loopback() -> None:
     made = context("etcd", extra_args={"listen-client-urls": f"https://{HOST_ADDRESS}:2379"})
     assert dict(component(API, made).args)["etcd-servers"] == f"https://{made.spec.node.address}:2379"
+    assert vip_health(made.spec).etcd == (made.spec.node.address, 2379)
 
 
 @pytest.mark.parametrize("mode", RUN_MODES)

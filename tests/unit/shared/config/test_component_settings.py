@@ -118,6 +118,7 @@ def test_flag_is_rejected(component: str, flags: str, flag: str) -> None:
         (API, f"extraArgs: {{oidc-ca-file: /log/a}}, {REMAPPED}", HIDDEN_FILE, "extraArgs.oidc-ca-file"),
         (API, f"extraArgs: {{bind-address: '{OWN}'}}", "vip: {address: 192.0.2.9}", "extraArgs.bind-address"),
         (API, f"extraArgs: {{bind-address: '{OWN}'}}", "loadBalancer: local", "extraArgs.bind-address"),
+        ("kubelet", f"extraArgs: {{node-ip: '{OWN}'}}", "", "extraArgs.node-ip"),
         (MANAGER, "extraArgs: {node-cidr-mask-size: 12}", EXTERNAL, "podSubnets[0]"),
         (API, "patch: {containers: []}", "", "patch.containers"),
         (API, "patch: {spec: {hostNetwork: false}}", "", "patch.spec.hostNetwork"),

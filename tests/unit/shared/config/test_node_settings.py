@@ -89,6 +89,7 @@ def test_setting_that_drops_a_default_is_a_warning() -> None:
     disks = dict.fromkeys(("nodefs.available", "nodefs.inodesFree", "imagefs.available"), "0%")
     flag = {"kubelet": ComponentSettings(extra_args={"eviction-hard": "memory.available<1Gi"})}
     assert found(kubelet=one) == found(kubelet=merging, components=flag) == warning
+    assert found(kubelet=one | {"mergeDefaultEvictionSettings": False}) == warning
     assert found(kubelet=merging) == found(kubelet={"evictionHard": one["evictionHard"] | disks}) == []
     assert warning[0] in found("v1.32.0", kubelet=merging)
     assert found(hosts=(HostEntry("cp", "control-plane", kubelet=one),)) == [
