@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from unittest import mock
 
 import grpc.aio
 import msgspec
@@ -18,6 +19,7 @@ from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.authorization import CALLER, Caller
 from kubefort_coordinator.api.fleet import Fleet
+from kubefort_coordinator.api.metering import CONNECTION
 
 from tests.support.coordinator.running import ENTRIES, Running, arguments, events
 
@@ -174,6 +176,7 @@ async def test_stream_cancelled_during_cleanup_releases_its_connection(running: 
     world, (host,) = running.world, running.world.hosts
     assert host.identity is not None
     CALLER.set(Caller(identity.AGENTS, "cp-1", "", identity.certificate_hash(host.identity.certificate)))
+    CONNECTION.set(mock.Mock(closed=False))
     session = world.coordinator.sessions.session("cp-1")
     before = session.connections
 
