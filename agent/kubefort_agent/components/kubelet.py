@@ -59,10 +59,14 @@ EnvironmentFile=-{defaults}
 ExecStart=/usr/local/bin/kubelet $KUBELET_KUBECONFIG_ARGS $KUBELET_CONFIG_ARGS $KUBELET_KUBEADM_ARGS $KUBELET_EXTRA_ARGS
 Restart=always
 RestartSec=1
-
+{accounting}
 [Install]
 WantedBy=multi-user.target
 """
+
+_KEEP_BLKIO = "IOAccounting=yes\n"
+"""On cgroup v1, systemd empties a controller's whole tree when the last unit that asks for it goes, and `kubectl exec`
+then fails in every pod. The agent's unit asks for blkio, and its package can be removed while pods keep running."""
 
 
 def runtime_endpoint(context: Context) -> str:
@@ -169,6 +173,7 @@ def unit(context: Context) -> str:
         config=KUBELET_CONFIG,
         flags=FLAGS_FILE,
         defaults=DEFAULTS.get(context.facts.os_family, "/etc/default/kubelet"),
+        accounting=_KEEP_BLKIO if context.facts.cgroup_version == 1 else "",
     )
 
 

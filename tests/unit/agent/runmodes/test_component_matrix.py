@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import dataclasses
 import shlex
 from typing import Any
 
@@ -12,7 +13,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import components_of
 from kubefort.model.cluster import ComponentSettings, RunMode, VirtualIP, Volume
 from kubefort.model.spec import Artifact, Node
-from kubefort_agent.components import Component, Context, component
+from kubefort_agent.components import Component, Context, component, kubelet
 from kubefort_agent.components.vip import VipConfig
 from kubefort_agent.desired import resources
 from kubefort_agent.host.facts import HostFacts
@@ -162,6 +163,12 @@ def test_oom_score_is_not_set_if_the_host_cannot_lower_it(restricted: bool) -> N
 def test_cpu_and_io_accounting_require_cgroup_v2(version: int, wanted: bool) -> None:
     found = unit("etcd", HostFacts(containerd_version="1.7.24", cgroup_version=version))["Service"]
     assert ("IOAccounting" in found, "CPUAccounting" in found) == (wanted, wanted)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_the_kubelet_keeps_the_controller_that_the_agents_unit_would_take_from_the_pods(version: int) -> None:
+    context = dataclasses.replace(make_context(), facts=HostFacts(cgroup_version=version))
+    assert ("RestartSec=1\nIOAccounting=yes\n\n[Install]" in kubelet.unit(context)) is (version == 1)
 
 
 def test_only_kube_proxy_may_configure_the_packet_filter() -> None:
