@@ -23,6 +23,7 @@ from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.node import drain
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util.background import Latest
@@ -48,7 +49,8 @@ class Overviews:
         rows, answers, health = self._view.rows(), dict[str, HostHealth](), None
         probe = self._probe(rows)
         if request.check_health:
-            answers, health = await self._checker.check(rows, query, thorough=request.thorough)
+            checking = self._checker.check(rows, query, thorough=request.thorough)
+            (answers, health), _ = await asyncio.gather(checking, drain.abort_uncordoned(self._coordinator))
         if probe is not None:
             patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
             await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)

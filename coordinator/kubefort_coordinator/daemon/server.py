@@ -22,6 +22,7 @@ from kubefort_coordinator.controllers import kube_proxy_gc, scheduler, service_a
 from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations.node import drain
 from kubefort_coordinator.operations.registry import KINDS, interruption
 from kubefort_coordinator.util import memory
 
@@ -71,7 +72,7 @@ class Server:
         await self._fleet.start()
         loops = (scheduler.run(coordinator, self.runner), cordon.run(coordinator), kube_proxy_gc.run(coordinator))
         self._loops = [asyncio.create_task(each) for each in (self.runner.run(), certificate.run(), *loops)]
-        self._loops.append(asyncio.create_task(service_addresses.run(coordinator)))
+        self._loops += map(asyncio.create_task, (service_addresses.run(coordinator), drain.watch_failed(coordinator)))
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     def connections(self) -> dict[str, int]:
