@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, TimedOut
 from kubefort.system.process import CommandFailed, LineProtocolProcess
 
 IDLE_TIMEOUT_S = 20.0
@@ -58,7 +58,8 @@ class Child:
                 raise KubefortError(f"{self._module} returned {len(answers)} responses (expected {len(waiting)})")
         except CommandFailed as error:
             output = error.stderr.strip() or error.message
-            _fail(waiting, KubefortError(output.splitlines()[-1] if output.startswith("Traceback") else output))
+            kind = TimedOut if error.code is None else KubefortError
+            _fail(waiting, kind(output.splitlines()[-1] if output.startswith("Traceback") else output))
             return
         except BaseException as error:
             _fail(waiting, error)

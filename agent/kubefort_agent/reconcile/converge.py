@@ -11,13 +11,14 @@ import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from kubefort.errors import KubefortError, Unavailable, describe, describe_bug
+from kubefort.errors import KubefortError, TimedOut, Unavailable, describe, describe_bug
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model import reasons
 from kubefort.model.status import Pending
 from kubefort.model.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
+from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host, cleanup, etcdcopies
 from kubefort_agent.reconcile.ledger import Entry, Ledger
@@ -63,6 +64,7 @@ class Outcome:
         pending: The remaining differences.
         failed: The resources that could not be checked or applied.
         error: The first error of the pass, or None.
+        timed_out: There were errors, and all of them were timeouts.
     """
 
     checked: list[Resource] = field(default_factory=list)
@@ -71,6 +73,7 @@ class Outcome:
     pending: list[Pending] = field(default_factory=list)
     failed: list[Resource] = field(default_factory=list)
     error: Pending | None = None
+    timed_out: bool = False
 
     @property
     def in_sync(self) -> bool:
@@ -241,11 +244,16 @@ def _pending(host: Host, resource: Resource, diff: tuple[str, ...]) -> list[Pend
 
 def _failed(outcome: Outcome, resource: Resource, error: Exception) -> None:
     reason = error.reason if isinstance(error, ResourceError) else reasons.RECONCILE_FAILED
+    outcome.timed_out = is_timeout(error) and (outcome.timed_out or not outcome.error)
     outcome.error = outcome.error or Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
     outcome.failed.append(resource)
     _log.warning("cannot apply", resource=resource.key, error=describe(error))
     if not isinstance(error, (KubefortError, OSError)):
         _log.error("internal error in kubefort-agent", trace="".join(traceback.format_exception(error)))
+
+
+def is_timeout(error: Exception) -> bool:
+    return isinstance(error, (TimedOut, TimeoutError)) or (isinstance(error, CommandFailed) and error.code is None)
 
 
 def describe_error(error: Exception) -> str:

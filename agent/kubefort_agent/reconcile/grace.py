@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +16,8 @@ from kubefort_agent.host import processes
 
 BUSY_LOAD = 2.0
 """A host is busy if more than this many tasks for each processor are running or waiting for a processor or a disk."""
+BUSY_PRESSURE = 25.0
+"""Or if it was stalled on I/O or memory for this percentage of the last 10 s. Many processors hide that in the load."""
 
 _PROCESSES = {"docker": "dockerd"}
 
@@ -32,7 +35,15 @@ class GracePeriods:
             average, _, _, tasks, _ = (self._root / "proc/loadavg").read_text().split()
         except OSError:
             return False
-        return max(float(average), int(tasks.partition("/")[0])) > BUSY_LOAD * (os.cpu_count() or 1)
+        loaded = max(float(average), int(tasks.partition("/")[0])) > BUSY_LOAD * (os.cpu_count() or 1)
+        return loaded or max(map(self._pressure, ("io", "memory"))) > BUSY_PRESSURE
+
+    def _pressure(self, resource: str) -> float:
+        try:
+            found = re.search(r"full avg10=([\d.]+)", (self._root / "proc/pressure" / resource).read_text())
+        except OSError:  # the kernel does not measure it
+            return 0.0
+        return float(found[1]) if found else 0.0
 
     def has_failed(self, subject: str) -> bool:
         """Return whether the subject has failed, and has not passed since."""

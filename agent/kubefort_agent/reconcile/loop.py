@@ -29,6 +29,7 @@ from kubefort_agent.reconcile.converge import (
     Outcome,
     converge,
     describe_error,
+    is_timeout,
     observe,
     own,
     remove_all,
@@ -121,7 +122,7 @@ class Reconciler:
         try:
             outcome = await self._pass(spec)
         except (KubefortError, OSError) as error:
-            outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
+            outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)), timed_out=is_timeout(error))
         except Exception as error:  # noqa: BLE001 - reporting a bug is better than a crash loop
             _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
             outcome = Outcome(error=Pending("", RECONCILE_FAILED, describe_error(error)))
@@ -132,7 +133,10 @@ class Reconciler:
         if outcome.applied:
             self.certificates.check_soon()
         await self.health.expect(spec, self._desired.probes(spec), outcome)
-        if self._specs.is_current(spec):
+        # A check that timed out on a busy host has found no difference, so a host that was in sync stays so.
+        unchecked = outcome.timed_out and not outcome.pending and self.report.converged
+        unknown = self.report.grace.is_unknown(RECONCILE_FAILED, ok=outcome.in_sync, timed_out=unchecked)
+        if self._specs.is_current(spec) and not unknown:
             self.report.record_outcome(spec, outcome, self._checked[1] if self._checked else None)
         return outcome.in_sync
 

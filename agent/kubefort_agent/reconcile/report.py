@@ -234,6 +234,7 @@ class Report:
             reboot_required=self.reboot.reasons(),
             restore_check=restore_check.passed(self._root) if spec and spec.restore_check else "",
             checks=self._health,
+            busy=self.grace.is_busy(),
         )
 
     def summary(self) -> str:

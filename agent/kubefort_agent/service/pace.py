@@ -76,7 +76,7 @@ class Pace:
         """Return whether to send this status, and if so remember it as sent."""
         now = time.monotonic()
         offset = status.facts.time - now
-        timeless = msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0))
+        timeless = msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), busy=False)
         known = timeless == self._sent and abs(offset - self._clock_offset) < CLOCK_STEP_S
         if known and now - self._sent_at < self.report_s:
             return False

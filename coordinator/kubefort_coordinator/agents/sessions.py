@@ -86,7 +86,7 @@ async def is_reachable(address: str) -> bool:
 
 def _stable_fields(status: NodeStatus) -> NodeStatus:
     """Return the status without the fields that change in every report."""
-    return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={})
+    return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={}, busy=False)
 
 
 class AgentSessions:

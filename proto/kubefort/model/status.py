@@ -178,6 +178,7 @@ class NodeStatus(AgentReport, frozen=True):
         reboot_required: Each reason why the host requires a reboot, or None if that is not known yet.
         restore_check: The token of the spec's restore check, once that has passed.
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
+        busy: The host is overloaded, which may explain a timeout.
     """
 
     observed_generation: int
@@ -200,6 +201,7 @@ class NodeStatus(AgentReport, frozen=True):
     restore_check: Word = ""
     checks: tuple[Check, ...] | None = None
     vip_unknown: bool = False
+    busy: bool = False
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

@@ -105,7 +105,7 @@ def test_frozen_containerd_kubelet_scheduler_and_kube_proxy_are_reported_at_once
 
 def test_a_frozen_agent_is_reported_at_once(operator: Operator) -> None:
     with frozen(operator, "sbin/kubefort-agent run"):
-        assert {each["reason"] for each in findings(operator)} & {"AgentNotResponding", "AgentDisconnected"}
+        assert {each["reason"] for each in findings(operator, "status")} & {"AgentNotResponding", "AgentDisconnected"}
 
 
 def test_frozen_etcd_is_reported_at_once(operator: Operator) -> None:

@@ -6,6 +6,7 @@ Nothing is ever assumed to be fine: what has not answered in time is reported, w
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -26,11 +27,14 @@ LIVE_WORKERS = 20
 """A quick check asks all control-plane hosts, and this many workers. A fleet with no more workers is small."""
 
 THOROUGH = Timeouts(silent_s=hosts.SILENT_ERROR_S, checking_s=math.inf, total_s=15.0)
-SMALL = Timeouts(silent_s=1.5, checking_s=1.0)
+SMALL = Timeouts(checking_s=1.0)
 """A few hosts are often virtual machines that share processors, and their median says little."""
 LARGE = Timeouts(silent_s=0.5, checking_s=0.4)
 LARGE_AND_UNHEALTHY = Timeouts(silent_s=0.5, checking_s=0.2, limit_s=0.2)
 """No answer can change the verdict."""
+
+STILL_SILENT_S = 1.5
+"""A host that is not asked is reported if it has not acknowledged an earlier check for this long."""
 
 API_REUSE_S, API_MAX_AGE_S = 5.0, 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
@@ -55,6 +59,8 @@ class Checker:
         coordinator, began, small = self._coordinator, time.monotonic(), _is_small(rows)
         unhealthy = any(map(_has_error, rows))
         timeouts = THOROUGH if thorough else SMALL if small else LARGE_AND_UNHEALTHY if unhealthy else LARGE
+        if small:
+            timeouts = dataclasses.replace(timeouts, silent_s=self._silence_s(rows, {}))
         fresh = thorough or small
         reading = None
         if fresh or self._api.age > API_REUSE_S:
@@ -64,7 +70,7 @@ class Checker:
         self._first_skipped = next(iter(answers.skipped), self._first_skipped)
         answers.timed_out += self._still_silent(rows, {*chosen})
         failed, unchecked = _host_checks(rows, answers, {host.name for host in coordinator.hosts.members()})
-        problems = hosts.unchecked(coordinator, answers)
+        problems = hosts.unchecked(coordinator, answers, self._silence_s(rows, answers.answered))
         found = hosts.failed_checks(failed)
 
         if reading is not None:
@@ -88,6 +94,12 @@ class Checker:
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
         return answers.answered, ClusterHealth(tuple(problems), len(answers.answered), round(age))
+
+    def _silence_s(self, rows: Sequence[fleet.Row], answered: Mapping[str, HostHealth]) -> float:
+        """Return how long an agent must be silent to count as failed. Any busy host may be the coordinator's own."""
+        reports = (answered.get(row.name) or self._coordinator.sessions.session(row.name).status for row in rows)
+        idle = _is_small(rows) and not any(each and each.busy for each in reports)
+        return hosts.IDLE_SILENT_ERROR_S if idle else hosts.SILENT_ERROR_S
 
     def _is_api_only_slow(self, api: cluster.ApiResult, rows: Sequence[fleet.Row], answers: hosts.Answers) -> bool:
         """Return whether a busy control-plane host explains that the API timed out, and has not done so for long."""
@@ -146,7 +158,7 @@ class Checker:
 
     def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
-        silent, since = self._coordinator.health_checks.silent, time.monotonic() - SMALL.silent_s
+        silent, since = self._coordinator.health_checks.silent, time.monotonic() - STILL_SILENT_S
         others = (row.name for row in rows if row.name in silent and row.state != "Unreachable")
         return [name for name in others if name not in asked and silent[name] <= since]
 

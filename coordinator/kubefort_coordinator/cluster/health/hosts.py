@@ -21,6 +21,8 @@ from kubefort_coordinator.util.text import format_names
 
 SILENT_ERROR_S = 10.0
 """An agent that has not even acknowledged a check for this long is not just slow. Its stream ends after 15 s."""
+IDLE_SILENT_ERROR_S = 3.0
+"""The same in a small fleet in which no host is busy."""
 ANSWER_TIMEOUT_S = 12.0
 SILENT_TIMEOUT_S = 0.2
 """For a host that has still not answered an earlier check."""
@@ -128,13 +130,13 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
     return answers
 
 
-def unchecked(coordinator: Coordinator, answers: Answers) -> list[Problem]:
-    """Report the hosts whose current health is unknown. That is an error only if it has lasted."""
+def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> list[Problem]:
+    """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
     found, checks, now = [], coordinator.health_checks, time.monotonic()
     stuck = {
         name
         for name in answers.timed_out
-        if now - checks.silent.get(name, now) >= SILENT_ERROR_S
+        if now - checks.silent.get(name, now) >= silent_s
         or now - checks.unanswered.get(name, now) >= health.BUSY_GRACE_S
     }
     if hosts := tuple(sorted({*answers.timed_out} - stuck)):

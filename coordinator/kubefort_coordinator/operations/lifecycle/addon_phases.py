@@ -92,7 +92,7 @@ class WaitForAddons(Phase):
         if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
             # CoreDNS is unschedulable, which is reported already.
             failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]
-        failed += hosts.unchecked(coordinator, answers)
+        failed += hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
         return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 
     def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:

@@ -16,7 +16,7 @@ from kfctl.output.status import hosts as hosts_table
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
 from kubefort.model.health import BUSY_GRACE_S, HostHealth
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import DrainSettings, NodeArguments, OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.cluster.health import hosts
@@ -26,6 +26,7 @@ from kubefort_coordinator.operations.lifecycle import addon_phases
 
 from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.running import Running, arguments, stored_manifests
+from tests.support.coordinator.upgrade import pod
 from tests.support.coordinator.world import LONG, World
 
 HOSTS = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
@@ -223,6 +224,35 @@ async def test_everything_that_could_not_be_checked_is_reported(
     assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["Unknown", "Ready"]
     running.world.coordinator.health_checks.unanswered["cp-1"] -= BUSY_GRACE_S
     assert ("AgentNotResponding", "error", "cp-1") in await reasons(running)
+
+
+@pytest.mark.parametrize(("busy", "limit"), [(False, "IDLE_SILENT_ERROR_S"), (True, "SILENT_ERROR_S")])
+async def test_one_status_reports_a_frozen_agent_and_waits_longer_only_if_a_host_is_busy(
+    running: Running, monkeypatch: pytest.MonkeyPatch, busy: bool, limit: str
+) -> None:
+    await bootstrap(running)
+    coordinator = running.world.coordinator
+    for name in ("IDLE_SILENT_ERROR_S", "SILENT_ERROR_S", "ANSWER_TIMEOUT_S"):
+        monkeypatch.setattr(hosts, name, 0.3 if name == limit else 3600.0)
+    monkeypatch.setattr(coordinator.health_checks, "acknowledge", lambda *_: None)
+    running.world.host_named("w-1").health = None
+    session = coordinator.sessions.session("w-1")
+    assert session.status is not None
+    session.status = msgspec.structs.replace(session.status, busy=busy)
+    assert await reasons(running) == [("AgentNotResponding", "error", "w-1")]
+
+
+async def test_a_failed_drain_is_history_once_kubectl_has_uncordoned_the_node(running: Running) -> None:
+    await bootstrap(running)
+    api = running.fakes.kubernetes
+    api.pods.append(pod("web", "w-1"))
+    api.budgets["web"] = "its PodDisruptionBudget"
+    state = await running.start("drain", NodeArguments("w-1", drain=DrainSettings(timeout_s=0.01)))
+    assert (await running.end(state.id)).status == "failed"
+    assert await reasons(running) == [("OperationFailed", "error", "")]
+    for unschedulable in (None, True):  # a later cordon does not bring the failure back
+        await api.patch_node("w-1", {"spec": {"unschedulable": unschedulable}})
+        assert await reasons(running) == []
 
 
 async def test_a_slow_component_is_unknown_and_not_an_error(running: Running) -> None:

@@ -10,6 +10,8 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Artifact, NodeSpec, VipKey
 from kubefort.model.status import Condition
+from kubefort.system import files
+from kubefort.system.process import CommandFailed
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.reconcile.ledger import Ledger
@@ -133,3 +135,21 @@ def test_unhealthy_condition_keeps_its_start_time(monkeypatch: pytest.MonkeyPatc
         report.conditions((Condition("etcd", ok, message),))
         seen.append(report._conditions[0].since)
     assert seen == [100.0, 100.0, 0.0, 200.0]
+
+
+@pytest.mark.parametrize(
+    ("load", "code", "generation", "converged"),
+    [(9000, None, 1, True), (0, None, 1, False), (9000, 1, 1, False), (9000, None, 2, False)],
+)
+async def test_only_a_timeout_on_a_busy_host_that_was_in_sync_leaves_it_converged(
+    host: Host, monkeypatch: pytest.MonkeyPatch, load: int, code: int | None, generation: int, converged: bool
+) -> None:
+    async def diff(*_: object) -> tuple[str, ...]:
+        raise CommandFailed(("systemctl", "show"), code, "", "")
+
+    life = Life(host, Wanted(file("a")))
+    assert await life.cycle(SPEC)
+    files.write(host.path("/proc/loadavg"), f"{load} 0 0 1/900 42")
+    monkeypatch.setattr(Eager, "diff", diff)
+    assert not await life.cycle(stage(generation=2) if generation == 2 else None)
+    assert (life.report.status().converged, life.report.status().busy) == (converged, bool(load))

@@ -45,3 +45,13 @@ def test_the_load_does_not_excuse_a_stopped_process(tmp_path: Path, state: str, 
         (tmp_path / "proc" / name / "ns").mkdir(parents=True)
         (tmp_path / "proc" / name / "ns/net").symlink_to("net:[1]")
     assert GracePeriods(tmp_path).is_unknown("docker", ok=False, timed_out=True) is unknown
+
+
+@pytest.mark.parametrize(
+    ("resource", "full", "busy"), [("io", 60, True), ("memory", 60, True), ("io", 5, False), ("cpu", 60, False)]
+)
+def test_a_stalled_host_is_busy_whatever_its_load(tmp_path: Path, resource: str, full: int, busy: bool) -> None:
+    files.write(tmp_path / "proc/loadavg", "0.50 0.50 0.50 1/900 42")
+    rest = "avg60=90.00 avg300=90.00 total=1"
+    files.write(tmp_path / "proc/pressure" / resource, f"some avg10=90.00 {rest}\nfull avg10={full}.00 {rest}\n")
+    assert GracePeriods(tmp_path).is_busy() is busy
