@@ -44,6 +44,7 @@ from kubefort_agent.reconcile.route_follower import RouteFollower
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.termination_log import TerminationLogs
 from kubefort_agent.resources import PodRoutes, Resource
+from kubefort_agent.resources.coordinator import keep_replica
 
 TICK = 15.0
 """Seconds between checks for drift that causes no notification, such as a changed kernel parameter."""
@@ -85,6 +86,9 @@ class Reconciler:
 
     def accept(self, spec: NodeSpec, own_name: str) -> None:
         """Store a spec durably and trigger a pass. Raises Refused if the spec is outdated or for another host."""
+        held = self._specs.spec
+        if held is not None and spec.term > held.term and (kept := keep_replica(self._host, held.term)):
+            self.report.event("CoordinatorStateKept", f"copied this host's previous coordinator state to {kept}")
         if self._specs.accept(spec, own_name, bare=len(self._ledger) == 0):
             _log.info("spec accepted", generation=spec.generation, stage=spec.stage)
             self._wake.set()

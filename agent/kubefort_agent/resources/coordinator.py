@@ -9,13 +9,30 @@ from pathlib import Path
 from kubefort.model.bundle import SIGNATURE
 from kubefort.model.spec import Artifact
 from kubefort.system import files
-from kubefort.system.paths import COORDINATOR
+from kubefort.system.paths import COORDINATOR, REPLICA
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
+from kubefort_agent.resources.secret import REPLACED
 from kubefort_agent.resources.starts import digest_of
 from kubefort_agent.resources.undo import RemoveCoordinator, Undo
 from kubefort_agent.resources.unit import Unit
+
+
+def keep_replica(host: Host, term: int) -> Path | None:
+    """Copy the replica's state and keys to REPLACED, and return the directory. Return None if there is no replica.
+
+    A coordinator that starts a new term replaces them with its own, which may be older: it may be from a backup.
+    """
+    source, target = host.path(COORDINATOR), REPLACED / f"coordinator-{term}"
+    if not host.path(REPLICA).exists():
+        return None
+    files.make_directory(host.path(target), 0o700)
+    # The log comes after the database, so that it has every page of a checkpoint that runs meanwhile.
+    for pattern in (REPLICA.name, f"{REPLICA.name}-wal", "pki/**/*", "secrets/**/*", "s3-credentials"):
+        for path in filter(Path.is_file, source.glob(pattern)):
+            files.write(host.path(target) / path.relative_to(source), path.read_bytes(), 0o600)
+    return target
 
 
 @dataclass(frozen=True)

@@ -137,3 +137,16 @@ async def test_removed_coordinator_keeps_the_keys_of_earlier_clusters(host: Host
     current, retired = (place(f"/var/lib/kubefort/coordinator/{name}/ca.key", "") for name in ("pki", "retired-1"))
     await RemoveCoordinator("kubefort-coordinator.service").run(host)
     assert (current.exists(), retired.exists()) == (False, True)
+
+
+async def test_a_restored_coordinator_does_not_destroy_the_newer_state_of_a_replica(host: Host, place: Place) -> None:
+    names = ["pki/snapshots.key", "replica.db", "replica.db-wal", "secrets/version-2/encryption-config"]
+    for name in (*names, "bundles/v1.36.2/manifest.json"):
+        place(f"/var/lib/kubefort/coordinator/{name}", name)
+    life, kept = Life(host, Wanted()), host.path("/var/lib/kubefort/secrets/replaced/coordinator-0")
+    for generation in (1, 2):
+        await life.cycle(stage(generation=generation))
+    assert not kept.exists()
+    await life.cycle(stage(generation=3, term=7))
+    await RemoveCoordinator("kubefort-coordinator.service").run(host)
+    assert sorted(path.read_text() for path in kept.rglob("*") if path.is_file()) == names
