@@ -153,6 +153,7 @@ def _check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
     encrypts = record.cluster.encryption_at_rest
     known = coordinator.pki.encryption_key_names(versions(record, "encryption")) if encrypts else set()
     if missing := [name for name in snapshot.encryption_keys if name not in known]:
+        coordinator.records.require_confirmed()  # the confirmation fetches newer keys from the hosts
         raise Refused(
             f"cannot restore {snapshot.name}: its Secrets need the encryption key {format_names(missing)}, and this "
             f"coordinator has {format_names(sorted(known)) if known else 'none'}",

@@ -58,6 +58,11 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
             f"the backup has these add-ons: {', '.join(addons)}; "
             "if you changed or removed one after the backup, run `kfctl apply` with your current cluster.yaml"
         )
+    if pool := records.require_cluster().cluster.service_load_balancer:
+        found.append(
+            f"Services lose any address outside the pool {format_names(pool.addresses)}; "
+            "if you changed the pool after the backup, first run `kfctl apply` with your current cluster.yaml"
+        )
     return tuple(found)
 
 

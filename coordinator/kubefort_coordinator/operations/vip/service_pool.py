@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import Kind
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.phases.objects import ApplyAddons
 from kubefort_coordinator.util.text import format_names
 
@@ -33,6 +33,8 @@ class UpdateServices(Phase):
         return "Update the Services of type LoadBalancer"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.records.is_unconfirmed():
+            return Done("the Services are updated when you run `kfctl coordinator confirm`")
         pool, progress = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.services
         done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
         return (

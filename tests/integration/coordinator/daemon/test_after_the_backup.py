@@ -9,7 +9,8 @@ import grpc.aio
 import pytest
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.keys import SECRETS, Key, KeyStep
-from kubefort.model.operation import ForceSyncArguments, RotateArguments
+from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments, RotateArguments, ServicePoolArguments
+from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import EtcdMembership, NodeSpec, VipKey
 from kubefort.system import files
 from kubefort_coordinator.desired.render import changed_since
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
 from tests.support.coordinator.running import ENTRIES, Running, arguments
+from tests.support.coordinator.services import POOL, set_pool
 from tests.support.coordinator.world import LONG, World
 
 ALL: tuple[Key, ...] = tuple(SECRETS)
@@ -153,6 +155,18 @@ async def test_vrrp_keys_etcd_memberships_and_run_modes_are_learned(backed_up: R
     await lose_and_restore(backed_up)
     assert (await confirm(backed_up)).error == ""
     assert backed_up.world.coordinator.pki.secret("vip-key-2") == key
+    await assert_hosts_follow_unchanged(backed_up, held)
+
+
+async def test_an_outdated_pool_is_named_and_can_be_replaced_before_the_confirmation(backed_up: Running) -> None:
+    set_pool(backed_up.world.coordinator, POOL)
+    await back_up(backed_up)
+    set_pool(backed_up.world.coordinator, newer := ServiceLoadBalancer(("192.0.2.220",)))
+    held = await specs(backed_up)
+    await lose_and_restore(backed_up)
+    plan = await backed_up.start("confirm-restore", ConfirmRestoreArguments(), dry_run=True)
+    assert any(POOL.addresses[0] in each for each in plan.warnings)
+    await run(backed_up, "service-pool", ServicePoolArguments(newer))
     await assert_hosts_follow_unchanged(backed_up, held)
 
 

@@ -17,12 +17,12 @@ import msgspec
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
-from kubefort.model import document
+from kubefort.model import document, reasons
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
-from kubefort.model.operation import OperationState, SelfUpgradeArguments, StoreArguments
+from kubefort.model.operation import ConfirmRestoreArguments, OperationState, SelfUpgradeArguments, StoreArguments
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Condition, NodeStatus
+from kubefort.model.status import Condition, NodeStatus, Pending
 from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort_coordinator.clients.etcd import election, keyspace
@@ -36,7 +36,7 @@ from kubefort_coordinator.main import list_snapshots
 from kubefort_coordinator.operations.etcd import restore
 from kubefort_coordinator.operations.ha import store_phases
 from kubefort_coordinator.state.records import Records, Settings
-from kubefort_coordinator.state.store import Store
+from kubefort_coordinator.state.store import Store, migrations
 from kubefort_coordinator.state.store.etcd import PREFIX
 
 from tests.support.coordinator.running import ENTRIES, Running, arguments, serving
@@ -203,6 +203,38 @@ async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_mat
     assert (state.error, cluster.world.coordinator.store_kind) == ("", "etcd")
     assert set(cluster.versions.values()) == {kubefort.__version__}
     assert cluster.upgraded_with == {("sqlite", 0)}
+
+
+async def test_rolled_back_self_upgrade_continues_from_the_state_before_its_migration(
+    cluster: Replicated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own, rolled_back = cluster.world.host_named("cp-1"), list[Pending]()
+    follow = cluster._agent
+
+    def stay_old(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+        pending = tuple(rolled_back) if spec.self_upgrade else ()
+        return msgspec.structs.replace(follow(spec, status), version=OLD, pending=pending)
+
+    own.fault, own.remembers = stay_old, True
+    packages = (release(tmp_path, OLD), release(tmp_path, kubefort.__version__))
+    state = await cluster.running.start("self-upgrade", SelfUpgradeArguments(kubefort.__version__, (), packages))
+    await cluster.wait(lambda _: own.specs[-1].self_upgrade)
+    await cluster.stop()
+    newer = (*migrations.MIGRATIONS, lambda store: store.put("cluster", "cluster", b"the new format"))
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "MIGRATIONS", newer)
+        for function in (migrations.migrate, migrations.require_supported):
+            patch.setattr(function, "__defaults__", (newer,))
+        Coordinator(cluster.state).close()
+    upgrade = own.specs[-1].self_upgrade
+    assert upgrade is not None
+    files.write(cluster.state.parent / paths.self_upgrade(upgrade.id).name / "state", "returning")
+    rolled_back.append(Pending("installed", reasons.SELF_UPGRADE_ROLLED_BACK, "was rolled back"))
+    cluster.start()
+    coordinator = await cluster.wait(lambda each: each.records.require_operation(state.id).state.status != "running")
+    assert coordinator.records.require_operation(state.id).state.error == "cp-1 was rolled back"
+    assert (await cluster.perform("confirm-restore", ConfirmRestoreArguments())).error == ""
+    await cluster.wait(lambda _: own.specs[-1].term and own.specs[-1].self_upgrade is None)
 
 
 async def test_restore_returns_to_etcd_without_old_state_or_revoked_keys(cluster: Replicated) -> None:

@@ -330,8 +330,10 @@ async def test_a_restore_accounts_for_what_happened_after_the_snapshot(running: 
     coordinator.publisher.update_cluster(
         cluster=cluster, key_versions={"encryption": 2}, revision=saved.revision + 10**9
     )
-    with pytest.raises(grpc.aio.AioRpcError, match="key3"):
-        await perform(running)
+    for unconfirmed, message in ((True, "kfctl coordinator confirm"), (False, "key3")):
+        coordinator.publisher.update_cluster(unconfirmed=unconfirmed)
+        with pytest.raises(grpc.aio.AioRpcError, match=message):
+            await perform(running)
     coordinator.records.put_snapshot(replace(saved, encryption_keys=(*coordinator.pki.encryption_key_names((1,)),)))
     api: Any = coordinator.kubernetes()
     api.listed.append({"kind": "Secret", "metadata": {"name": "password", "namespace": "default"}})
