@@ -38,7 +38,7 @@ from kubefort_coordinator.util import background
 
 ADMINS_ONLY = "(only an admin can see the details)"
 
-_QUOTING_EVENTS = ("OperationFailed", "OperationPaused", "Failed", "ComponentExited", "SpecRefused")
+_QUOTING_EVENTS = ("OperationFailed", "OperationPaused", "Reverting", "Failed", "ComponentExited", "SpecRefused")
 _NAMING_EVENTS = (*reasons.APPLIED, "SnapshotSaved", "SnapshotDeleted")
 _DOCUMENTS = ("overview", "operation", "event", "entries")
 

@@ -77,6 +77,17 @@ async def test_host_reads_its_own_diff_but_no_other(world: World, kind: str) -> 
     assert ["disk is full" in seen, WEAK in seen, STRONG in seen] == [True, False, False]
 
 
+@pytest.mark.parametrize("reason", ["OperationFailed", "Reverting"])
+async def test_event_does_not_repeat_the_error_of_an_operation(world: World, reason: str) -> None:
+    world.coordinator.events.record("", reason, f"kube-apiserver is still unhealthy: {WEAK}", warning=True)
+    async with world.control(add_operator(world, "vera", "viewer")) as stub:
+        async for answer in stub.WatchEvents(wire.WatchEventsRequest(), timeout=LONG):
+            if reason.encode() in answer.event:
+                assert WEAK.encode() not in answer.event
+                return
+    pytest.fail("the viewer did not get the event")
+
+
 def test_quotation_that_was_cut_is_hidden() -> None:
     text = one_line(f"it failed {quoted('last log line', WEAK * 9)}", 60)
     assert (
