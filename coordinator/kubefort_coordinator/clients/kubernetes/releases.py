@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import gzip
@@ -13,10 +14,13 @@ from dataclasses import dataclass
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
+from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 
 _MAX_BYTES = 64 << 20
+_PUT_BACK_S = 3.0
+"""How long an abort or a shutdown waits for a revision to be put back."""
 _HEADER = re.compile(r"""^["']?(?:apiVersion|kind|metadata)["']?\s*:.*(?:\n(?:[ \t#].*)?$)*""", re.MULTILINE)
 
 
@@ -71,7 +75,8 @@ async def content(api: KubernetesClient, revision: Revision) -> Content:
 async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str) -> AsyncIterator[None]:
     """Replace a revision's manifest, which lists what `helm uninstall` deletes.
 
-    If the block fails, put the revision back as it was. Helm leaves it "uninstalling", which cannot be upgraded.
+    If the block fails or is cancelled, put the revision back as it was. Helm leaves it "uninstalling", which cannot be
+    upgraded, only installed again.
     """
 
     async def write(release: bytes) -> None:
@@ -79,14 +84,21 @@ async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str)
         patch = {"metadata": {"labels": {"status": revision.status}}, "stringData": {"release": packed}}
         await api.patch("Secret", revision.secret, patch, revision.namespace)
 
-    original = await _read(api, revision)
-    fields = msgspec.json.decode(original, type=dict[str, msgspec.Raw])
-    await write(msgspec.json.encode({**fields, "manifest": manifest}))
-    try:
-        yield
-    except KubefortError:
+    async def put_back() -> None:
         if await api.metadata("Secret", revision.secret, revision.namespace):
             await write(original)
+
+    original = await _read(api, revision)
+    fields = msgspec.json.decode(original, type=dict[str, msgspec.Raw])
+    try:
+        await write(msgspec.json.encode({**fields, "manifest": manifest}))
+        yield
+    except KubefortError:
+        await put_back()
+        raise
+    except asyncio.CancelledError:
+        with contextlib.suppress(KubefortError, TimeoutError):
+            await within(_PUT_BACK_S, put_back())
         raise
 
 

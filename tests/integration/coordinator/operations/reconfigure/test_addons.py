@@ -285,6 +285,22 @@ async def test_a_failed_delete_hook_stops_the_removal(site: Site) -> None:
     assert (await site.config_maps(), await statuses(site, "store")) == ({}, [])
 
 
+async def test_an_aborted_removal_leaves_the_release_as_it_was(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(releases, "_PUT_BACK_S", 60.0)
+    addon = site.chart("db", config_map("a", password="{{ randAlphaNum 20 }}"), hook("pre-delete"))
+    await site.apply(addon)
+    before = (await site.get("ConfigMap", "a"))["data"]
+    (removal,) = (await site.start()).operations
+    while await site.get("Pod", "hook") is None:
+        assert site.runner.state(removal.id).status in ("queued", "running")
+        await asyncio.sleep(0.1)
+    (task,) = (each for each in asyncio.all_tasks() if each.get_name() == removal.id)
+    site.runner.abort(removal.id)
+    await asyncio.wait({task})
+    await site.apply(addon)
+    assert ((await site.get("ConfigMap", "a"))["data"], await statuses(site, "db")) == (before, ["deployed"])
+
+
 async def test_the_plan_names_every_hook_and_every_deletion(site: Site) -> None:
     events = [f"{when}-{what}" for what in ("install", "upgrade", "delete", "rollback") for when in ("pre", "post")]
     hooks = [instant_hook(each) for each in events]
