@@ -6,6 +6,7 @@ ELLIPSIS = "..."
 
 QUOTATION = re.compile("«(?P<source>[^:«»]*): [^«»]*(?P<end>»?)")
 """Matches the result of `quoted`, also after it was cut."""
+_FIRST_WORD = re.compile(r'\A[^\s"]+')
 
 
 def quoted(source: str, text: str) -> str:
@@ -34,9 +35,14 @@ def one_line(text: str, limit: int = 1000) -> str:
 
 
 def abridged(text: str, limit: int) -> str:
-    """Return at most `limit` characters of an error. The middle is left out, because the cause comes last."""
+    """Return at most `limit` characters of an error. The middle is left out, because the cause comes last.
+
+    No word or quoted string without spaces is split, because a part of a secret would not be recognized and hidden.
+    """
+    if len(text) <= limit:
+        return text
     half = (limit - len(ELLIPSIS)) // 2
-    return text if len(text) <= limit else text[:half] + ELLIPSIS + text[-half:]
+    return _FIRST_WORD.sub("", text[:half][::-1])[::-1] + ELLIPSIS + _FIRST_WORD.sub("", text[-half:])
 
 
 def printable_lines(text: str, limit: int = 1 << 20) -> str:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds, document
 from kubefort.model.status import AgentReport, CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
-from kubefort.model.text import one_line, printable, printable_lines
+from kubefort.model.text import abridged, one_line, printable, printable_lines
 
 from tests.support.vip.status import ACTIVE
 
@@ -122,3 +122,14 @@ def test_hostile_status_is_refused(fields: bytes) -> None:
     data = document.encode(NodeStatus(1, True, FACTS))[:-1] + b"," + fields + b"}"
     with pytest.raises(InvalidInput):
         bounds.decode(data, NodeStatus, bounds.MAX_STATUS_BYTES, "status")
+
+
+def test_abridged_error_keeps_its_cause_and_splits_no_secret() -> None:
+    secret = "Qz7,Xk2=Lm9:Wp4"
+    text = "invalid value: " + f'"{secret}",' * 20 + " field is immutable"
+    for limit in range(60, 120):
+        short = abridged(text, limit)
+        assert len(short) <= limit
+        assert short.startswith("invalid value: ")
+        assert short.endswith(" field is immutable")
+        assert {*short.replace(secret, "")}.isdisjoint("QXLW7294")
