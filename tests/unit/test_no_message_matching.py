@@ -30,6 +30,8 @@ ALLOWED = {
     "/32 host LOCAL",
     "hook input .*policy drop",
     "created package:",
+    # the format of /proc/pressure
+    r"full avg10=([\d.]+)",
     # kube-proxy's chains in iptables-save, and the position in tomllib's errors
     "nat KUBE-(SERVICES|POSTROUTING)|filter KUBE-(FORWARD|PROXY-FIREWALL)",
     r"|nat KUBE-(SVC|SVL|SEP|EXT|FW|XLB)-\w+|filter KUBE-(EXTERNAL-)?SERVICES|\w+ KUBE-(NODEPORTS|PROXY-CANARY)",

@@ -1,4 +1,4 @@
-"""The oldest supported stack (bookworm, Kubernetes v1.20, etcd 3.4): init, join and a blackout. Run in order."""
+"""The oldest supported stack (bookworm, Kubernetes v1.20, etcd 3.4): a bootstrap and a blackout. Run in order."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(1500)
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "bookworm", OLDEST, 3, 1)
-    operator.build()
+    operator.build_from_file()
     checks.deploy_echo(operator)
     return operator
 
@@ -25,5 +25,6 @@ def test_four_hosts_become_a_cluster(operator: Operator) -> None:
     assert {n["status"]["nodeInfo"]["kubeletVersion"] for n in operator.get("nodes")["items"]} == {OLDEST}
 
 
+@pytest.mark.slow  # the quick start does this in CI
 def test_cluster_survives_power_cut_of_all_hosts(operator: Operator) -> None:
     blackout.survive(operator)

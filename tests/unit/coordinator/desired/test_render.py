@@ -14,6 +14,7 @@ from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
     RebootSpec,
+    RestoreCheck,
     SelfUpgradeSpec,
     SmokeTestSpec,
     Stage,
@@ -206,6 +207,9 @@ HOST_VALUES: dict[str, Any] = {
     "paused_until": 9.0,
     "adopted": True,
     "restored_generation": 3,
+    "restore_check": RestoreCheck("a"),
+    "replaced_keys": ("sha256:2",),
+    "contested": "why",
 }
 CLUSTER_VALUES: dict[str, Any] = {
     "cluster": Cluster("v1.36.2", load_balancer="local"),

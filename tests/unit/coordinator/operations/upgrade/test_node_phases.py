@@ -101,6 +101,9 @@ async def test_rollback_is_refused_once_all_etcd_members_run_the_next_minor(flee
         def artifacts(self, version: str) -> tuple[Artifact, ...]:
             return ()
 
+        def require_binaries(self, version: str, names: object) -> None:
+            assert not names
+
         def get(self, version: str) -> Manifest:
             return Manifest(version, {"v1.36.2": "3.5.9", NEW: "3.6.13"}[version], ())
 
