@@ -72,7 +72,7 @@ def test_routes_to_5000_hosts_follow_differences_and_return_after_a_reboot(tmp_p
         life, old = start(), table(5000)
         assert send(life, old) and await life.cycle(SPEC)
         assert kernel() == others(old)
-        assert len(life.ledger) == 2 and [len(event.diff) for event in life.report.events] == [11]
+        assert len(life.ledger) == 2 and [event.reason for event in life.report.events] == ["ChangeApplied"]
 
         new = table(5001) | {"10.0.7.0/24": "172.16.99.7"}  # a join, and a reused CIDR
         del new["10.0.9.0/24"], new["fd00:0:1:a::/64"]
@@ -84,8 +84,8 @@ def test_routes_to_5000_hosts_follow_differences_and_return_after_a_reboot(tmp_p
         assert kernel() == others(new)
 
         sh("ip route flush proto 75"), sh("ip -6 route flush proto 75")
-        assert await start().cycle()
-        assert kernel() == others(new)
+        assert await (life := start()).cycle()
+        assert kernel() == others(new) and [len(event.diff) for event in life.report.events] == [11]
         """,
     )
 

@@ -124,7 +124,7 @@ def callers(world: World) -> dict[str, Identity | None]:
     }
 
 
-async def is_allowed(stubs: dict[str, Any], method: str, request: Any) -> bool:
+async def is_allowed(stubs: dict[str, Any], method: str, request: Any, tries: int = 5) -> bool:
     service, _, name = method.partition("/")
     call = getattr(stubs[service], name)
     try:
@@ -140,6 +140,9 @@ async def is_allowed(stubs: dict[str, Any], method: str, request: Any) -> bool:
     except grpc.aio.AioRpcError as error:
         if error.code() in OUT:
             return False
+        # grpc.aio loses the status of a refusal that arrives while it is sending a stream's first message.
+        if error.code() is grpc.StatusCode.INTERNAL and name in ("Connect", "SendLog") and tries > 1:
+            return await is_allowed(stubs, method, request, tries - 1)
         if error.code() is not grpc.StatusCode.INVALID_ARGUMENT:
             raise
     return True

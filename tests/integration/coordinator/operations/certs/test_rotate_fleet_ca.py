@@ -261,7 +261,7 @@ async def test_operators_renew_and_hosts_enrol_between_the_steps(fleet: Fleet) -
         await works(absent)
     last = backup_coverage.last_backup(world.directory / "state", world.coordinator.records)
     assert last is not None
-    assert last.changed == ("fleet CA",)
+    assert last.changed == ("fleet CA", "operators")
 
 
 async def test_root_on_coordinator_hosts_gets_a_new_key(fleet: Fleet) -> None:

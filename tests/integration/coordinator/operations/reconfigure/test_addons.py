@@ -477,16 +477,20 @@ async def test_a_release_heals_after_helm_was_killed(site: Site) -> None:
             await asyncio.sleep(0.1)
         site.runner.abort(state.id)
         await site.server.client.delete("Pod", "hook", site.namespace)
-        assert await site.reasons() == ["AddonNotInstalled"]
 
     await kill_at("pending-install", site.chart("web", config_map("a"), hook("post-install")))
+    assert await site.reasons() == ["AddonNotInstalled"]
     await site.apply(site.chart("web", config_map("b")))
     await kill_at("pending-upgrade", site.chart("web", config_map("c"), hook("post-upgrade")))
+    assert await site.reasons() == ["AddonNotInstalled"]
     await site.apply(site.chart("web", config_map("d"), hook("pre-delete")))
     assert ({*await site.config_maps()}, await statuses(site, "web")) == ({"d"}, ["superseded", "deployed"])
     await kill_at("uninstalling")
+    while "uninstalling" in await statuses(site, "web"):  # the abort puts the revision back
+        await asyncio.sleep(0.1)
     await site.apply(site.chart("web", config_map("e")))
-    assert ({*await site.config_maps()}, await statuses(site, "web")) == ({"e"}, ["deployed"])
+    assert {*await site.config_maps()} == {"e"}
+    assert await statuses(site, "web") == ["superseded", "superseded", "deployed"]
 
 
 @pytest.mark.parametrize("fault", ["template", "object", "kind", "workload"])
