@@ -62,6 +62,7 @@ def command(
       access to the API.
     - The host is still managed by kubeadm, because `kfctl adopt` has not
       finished.
+    - The host has the only copy of an etcd snapshot, which is deleted.
 
     Even with --force, the command does not remove an etcd member if the remaining members would lose quorum.
 

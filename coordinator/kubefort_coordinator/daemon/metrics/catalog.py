@@ -64,7 +64,7 @@ UPLOAD = _add(
 SNAPSHOT_INTERVAL = _add("etcd_snapshot_interval_seconds", "", "Interval of scheduled snapshots, or 0 if they are off.")
 BACKUP = _add("backup_timestamp_seconds", "", "When the last coordinator backup was made, or 0.")
 BACKUP_OUTDATED = _add(
-    "backup_outdated", "", "1 if there is no backup, or if keys or hosts changed after the last one."
+    "backup_outdated", "", "1 if there is no backup, or if keys, access, hosts or settings changed since."
 )
 
 HOST = _add("host_info", "host role kubernetes_version agent_version", "Always 1.")

@@ -102,7 +102,8 @@ def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
     if names := snapshots.only_on(coordinator, host):
         raise Refused(
             f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",
-            f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`, or pass --force to delete them",
+            f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`; "
+            f"to delete them instead, run `kfctl reset {host.name} --force`",
         )
 
 
