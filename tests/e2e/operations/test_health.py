@@ -138,10 +138,12 @@ def test_support_bundles_have_logs_and_facts_but_none_of_the_clusters_keys(opera
     assert len(values) > 10
     logged = [f"planted {form}" for value in values for form in planted.forms(value.encode())] + [f"planted {token}"]
     host.write("/root/planted", "\n".join(logged) + "\n")
-    # The journal attributes a line to the unit in whose control group its writer runs.
+    # The journal attributes a line to the unit in whose control group its writer runs, if the writer still runs.
     groups = "/sys/fs/cgroup/{,systemd/,unified/}system.slice/kubelet.service"
     into_kubelet = f'for each in {groups}; do echo $$ >"$each/cgroup.procs"; done'
-    host.run("bash", "-c", f"{into_kubelet}; systemd-cat sh -c 'cat /root/planted; sleep 0.5'; journalctl --sync")
+    arrived = f'[ "$(journalctl -u kubelet -o cat | grep -c ^planted)" = {len(logged)} ]'
+    writer = f'printf "%s\\n" "$(cat /root/planted)"; until {arrived}; do sleep 0.2; done'
+    host.run("bash", "-c", f"{into_kubelet}; systemd-cat sh -c '{writer}'", timeout=60)
     for name, stopped in (("cluster", ()), ("alone", ("kubefort-agent", "kubefort-coordinator"))):
         for unit in stopped:
             host.run("systemctl", "stop", unit)
