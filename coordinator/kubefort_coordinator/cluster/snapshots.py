@@ -289,11 +289,11 @@ def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
     ]
 
 
-def being_restored(coordinator: Coordinator) -> set[str]:
-    """Return the names of the snapshots that an unfinished restore needs."""
+def being_restored(coordinator: Coordinator) -> dict[str, str]:
+    """Return the IDs of unfinished restores, by the name of the snapshot that they need."""
     restores = [each for each in coordinator.records.operations() if each.state.kind == "etcd-restore"]
     unfinished = (each for each in restores[-1:] if each.state.status in ("running", "paused", "failed"))
-    return {str(each.arguments.get("snapshot", "")) for each in unfinished}
+    return {str(each.arguments.get("snapshot", "")): each.state.id for each in unfinished}
 
 
 def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]:
@@ -380,7 +380,7 @@ def _drop_expired(coordinator: Coordinator) -> None:
     records = coordinator.records.snapshots()
     names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
     names |= {each.name for each in records}
-    kept = {each.name for each in records if each.imported} | being_restored(coordinator)
+    kept = {each.name for each in records if each.imported} | being_restored(coordinator).keys()
     if upgrade := coordinator.records.require_cluster().upgrade:  # the last resort if a rollback is impossible
         kept.add(upgrade.snapshot)
     for name in expired(coordinator, names, usable(coordinator)) - kept:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from typing import Any
 
 import pytest
@@ -60,6 +61,10 @@ def test_snapshot_is_verified_and_stored_on_every_control_plane_host(operator: O
 def test_restore_refuses_healthy_etcd(operator: Operator) -> None:
     code, output = operator.first.run_coded("kfctl", "etcd", "restore", SNAPSHOT, "--yes", check=False, timeout=300)
     assert (code, "still has quorum" in output) == (1, True), output
+    output = operator.first.run("kfctl", "etcd", "snapshot", "delete", SNAPSHOT, "--yes", check=False)
+    abort = re.search("`(kfctl operation abort etcd-restore-.*)`", output)
+    assert abort, "the refused restore can be resumed, so it keeps its snapshot"
+    operator.first.run("sh", "-c", abort[1])
     checks.cluster_works(operator)
 
 

@@ -84,10 +84,10 @@ FETCH = Kind(
 def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) -> None:
     coordinator.records.require_cluster()
     snapshots.check_syntax(arguments.name)
-    if arguments.name in snapshots.being_restored(coordinator):
+    if restore := snapshots.being_restored(coordinator).get(arguments.name):
         raise Refused(
             f"cannot delete snapshot {arguments.name}: an unfinished restore needs it",
-            "finish the restore first; run `kfctl operation list` to find it",
+            f"if you no longer want that restore, run `kfctl operation abort {restore}`",
         )
 
 
