@@ -181,6 +181,8 @@ def _state(reason: str, host: HostOverview, overview: Overview) -> Finding:
             what, kept = "the host has diverged from the restored coordinator state", ", ".join(host.diverged)
             why = f"the host changed after the coordinator backup was made, and keeps its own {kept}"
             return Finding(what, why, f"kfctl coordinator force-sync {name}")
+        case "Converging":
+            return Finding("the host is applying a change", pending, "kfctl plan")
         case "NotConverged":
             why = pending or "the agent reports no pending changes"
             if status.observed_generation != host.generation:

@@ -103,6 +103,7 @@ class FleetView:
             contested=host.contested,
             diverged=tuple(self._coordinator.fencing.diverged_fields(host.name)),
             reboot_unresolved=host.reboot.is_unresolved(status),
+            published=self._coordinator.publisher.published.get(host.name, 0.0),
         )
 
     def _run_modes(self, host: HostRecord) -> dict[str, RunMode]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import time
 from collections.abc import Collection, Iterable, Iterator
 from typing import TYPE_CHECKING
 
@@ -81,6 +82,7 @@ class Publisher:
         self._pki = pki
         self._depth = 0
         self._notifiers: dict[str, Notifier] = {}
+        self.published: dict[str, float] = {}  # the Unix time of each host's last new spec
         # The hosts that were written since the last publication, and what else the specs were rendered from.
         self._written: dict[str, None] = {}
         self._worker_inputs: object = None
@@ -160,6 +162,7 @@ class Publisher:
         except BaseException:
             self._worker_inputs = None
             raise
+        self.published |= dict.fromkeys((spec.node.name for spec in changed), time.time())
         for spec in changed[:LOGGED_SPECS]:
             LOG.info("spec published", host=spec.node.name, generation=spec.generation, stage=spec.stage)
         if changed[LOGGED_SPECS:]:

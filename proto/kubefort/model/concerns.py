@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from kubefort.model import reasons
 from kubefort.model.health import UNKNOWN
 from kubefort.model.overview import HostGroup, HostOverview
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus
@@ -14,6 +15,8 @@ EXPIRES_SOON_S = 14 * 86400.0
 MAX_CLOCK_SKEW_S = 30.0
 """The maximum clock skew, which is also the limit for a host that joins."""
 MAX_GROUPS = 100
+DELIVERY_S = 60.0
+"""How long a host may take to report that it has received a new spec."""
 
 
 class Concern(NamedTuple):
@@ -63,11 +66,26 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
     elif host.diverged:
         yield Concern("HostDiverged"), None
     elif not status.converged or status.observed_generation != host.generation:
-        yield Concern("NotConverged"), None
+        working = _is_working(host, status, now)
+        yield Concern("Converging", "", "warning") if working else Concern("NotConverged"), None
     if status.version and version and status.version != version:
         yield Concern("VersionMismatch", "", "warning"), None
     if host.connected and status.reboot_required:
         yield Concern("RebootUnresolved" if host.reboot_unresolved else "RebootRequired", "", "warning"), None
+
+
+def _is_working(host: HostOverview, status: NodeStatus, now: float) -> bool:
+    """Return whether a running host is only taking a change, such as the copy of a new snapshot, and nothing failed.
+
+    This cannot last, because each step of an agent has a timeout.
+    """
+    if not host.connected or not status.conditions or any(each.failed for each in status.conditions):
+        return False
+    if status.observed_generation != host.generation:
+        on_its_way = status.observed_generation < host.generation and 0 <= now - host.published < DELIVERY_S
+        if not on_its_way or status.converged:
+            return on_its_way
+    return bool(status.pending) and status.pending[0].reason in (reasons.COMPARING, reasons.APPLYING)
 
 
 def clock_ahead(host: HostOverview) -> float:
@@ -87,7 +105,7 @@ def _certificates(status: NodeStatus, now: float) -> Iterator[tuple[Concern, Evi
 
 def next_change(host: HostOverview, now: float) -> float:
     """Return the Unix time at which the passing of time alone changes the host's concerns or state, or infinity."""
-    times = [host.paused_until]
+    times = [host.paused_until, host.published + DELIVERY_S]
     for each in host.status.certificates if host.status else ():
         times += each.not_after - EXPIRES_SOON_S, each.served_not_after - EXPIRES_SOON_S
     return min([each for each in times if each >= now], default=math.inf)

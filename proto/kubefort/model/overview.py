@@ -41,6 +41,7 @@ class HostOverview(Document, frozen=True):
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
             Only control-plane hosts and the first few others are probed.
         reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
+        published: The Unix time at which this coordinator published `generation`, or 0 if an earlier one did.
         state: The STATUS column. After a health check, it also reflects the errors that the check found.
     """
 
@@ -66,6 +67,7 @@ class HostOverview(Document, frozen=True):
     diverged: tuple[str, ...] = ()
     unreachable: bool = False
     reboot_unresolved: bool = False
+    published: float = 0.0
     state: HostState = "Unknown"
 
 

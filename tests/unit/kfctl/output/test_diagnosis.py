@@ -119,6 +119,33 @@ def test_a_paused_host_is_a_warning_with_the_time_left(until: float, what: list[
     assert [(found.detail, found.command) for found in findings(seen)] == [(why, "kfctl node unpause w1") for _ in what]
 
 
+@pytest.mark.parametrize(
+    ("behind", "age", "pending", "healthy", "expected"),
+    [
+        (0, 900, "Comparing", True, "Converging"),
+        (0, 900, "Applying", True, "Converging"),
+        (1, 59, "", True, "Converging"),
+        (1, 59, "Applying", True, "Converging"),
+        (1, 61, "", True, "NotConverged"),
+        (1, 5, "ReconcileFailed", True, "NotConverged"),
+        (-1, 5, "", True, "NotConverged"),
+        (0, 5, "ReconcileFailed", True, "NotConverged"),
+        (0, 5, "OutOfSync", True, "NotConverged"),
+        (0, 5, "Applying", False, "NotConverged"),
+    ],
+)
+def test_a_healthy_host_that_takes_a_change_is_no_error(
+    behind: int, age: float, pending: str, healthy: bool, expected: str
+) -> None:
+    lines = (Pending("", pending, "a snapshot"),) if pending else ()
+    conditions = (Condition("kubelet", healthy),)
+    one = host("w1", role="worker", converged=not pending, pending=lines, conditions=conditions)
+    one = msgspec.structs.replace(one, generation=one.generation + behind, published=overview().time - age)
+    found = {each.reason: each.severity for each in findings(overview(one, vip=False))}
+    assert found[expected] == ("warning" if expected == "Converging" else "error")
+    assert len(found) == (1 if healthy else 2)
+
+
 @pytest.mark.parametrize("state", ["expired", "revoked"])
 def test_expired_or_revoked_host_suggests_readmit(state: str) -> None:
     gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, identity=state)
