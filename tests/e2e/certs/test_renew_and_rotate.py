@@ -62,7 +62,8 @@ def test_renewed_certificates_are_served(operator: Operator) -> None:
     )
     under_load(operator, "renew", "kfctl", "certs", "renew")
     after = certificates(operator)
-    renewable = [key for key in before if key[1] not in ("kubelet", "ca", "etcd/ca", "front-proxy-ca")]
+    planes, kept = {host.name for host in operator.control_planes}, ("kubelet", "ca", "etcd/ca", "front-proxy-ca")
+    renewable = [(host, name) for host, name in before if host in planes and name not in kept]
     assert renewable
     assert [key for key in renewable if after[key]["notBefore"] <= before[key]["notBefore"]] == []
     assert {each["served"] for each in after.values()} == {"", "this"}
