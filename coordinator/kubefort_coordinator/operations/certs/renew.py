@@ -25,7 +25,7 @@ def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
     if others or not arguments.hosts:
         raise Refused(
             f"{', '.join(others)}: not a control-plane host of this cluster" if others else "no host was selected",
-            f"choose from {', '.join(running)}; a worker has only the kubelet's certificates, which renew automatically",
+            f"choose from {', '.join(running)}; the certificates of a worker renew automatically",
         )
 
 
