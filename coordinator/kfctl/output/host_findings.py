@@ -182,7 +182,8 @@ def _state(reason: str, host: HostOverview, overview: Overview) -> Finding:
             why = f"the host changed after the coordinator backup was made, and keeps its own {kept}"
             return Finding(what, why, f"kfctl coordinator force-sync {name}")
         case "Converging":
-            return Finding("the host is applying a change", pending, "kfctl plan")
+            why = pending or f"the agent has not reported generation {host.generation} yet"
+            return Finding("the host is applying a change", why, "kfctl plan")
         case "NotConverged":
             why = pending or "the agent reports no pending changes"
             if status.observed_generation != host.generation:

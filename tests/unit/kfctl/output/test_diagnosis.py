@@ -144,6 +144,7 @@ def test_a_healthy_host_that_takes_a_change_is_no_error(
     found = {each.reason: each.severity for each in findings(overview(one, vip=False))}
     assert found[expected] == ("warning" if expected == "Converging" else "error")
     assert len(found) == (1 if healthy else 2)
+    assert all(each.detail for each in findings(overview(one, vip=False)) if each.reason == expected)
 
 
 @pytest.mark.parametrize("state", ["expired", "revoked"])
