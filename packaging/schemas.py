@@ -38,7 +38,7 @@ from kubefort_agent.service.config import AgentConfig
 from kubefort_agent.service.pace import SavedPace
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.cluster.backup_coverage import Receipt
-from kubefort_coordinator.operations.registry import KINDS, PLANNERS
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
 from kubefort_coordinator.state import records
 from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.state.records.operations import PhaseRecord
@@ -72,7 +72,7 @@ DOCUMENTS: dict[str, Any] = {
     "wire/audit-entry": AuditEntry,  # also in the store
     "files/operator-grant": Grant,
     **{f"plans/{name}": planner.arguments for name, planner in PLANNERS.items()},
-    **{f"operations/{name}": kind.arguments for name, kind in KINDS.items()},
+    **{f"operations/{name}": kind.arguments for name, kind in OPERATION_TYPES.items()},
     "store/settings": records.Settings,
     "store/cluster": records.ClusterRecord,
     "store/fleet-ca": records.FleetCARecord,

@@ -20,7 +20,7 @@ from kubefort.model.spec import NodeSpec, Stage, minor_of
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.components import Context, component, provided
+from kubefort_agent.components import Context, component, host_files
 from kubefort_agent.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.components.coordinator import coordinator
 from kubefort_agent.components.etcd import peer_url
@@ -128,7 +128,7 @@ def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resourc
         yield NoSwap()
     yield from (Module(name) for name in (*MODULES, *proxy_modules(spec.cluster)))
     yield from _sysctls(spec)
-    yield from provided.resources(context)
+    yield from host_files.resources(context)
     yield Firewall(for_host(spec))
     yield from network_managers()
     yield from with_bundled_runtime(context, versions, runtime(context))

@@ -16,7 +16,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Event, Facts, NodeStatus
 from kubefort.model.vip import VipStatus
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.operations.registry import KINDS, PLANNERS
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
 from msgspec import inspect
 
 from tests.fuzz import parsers
@@ -61,7 +61,7 @@ def requests(method: Any, inputs: Inputs) -> list[bytes]:
     inputs.hostility = inputs.random.choice((0.0, 0.05, 0.3))
     inputs.valid |= {
         "time": (time.time(),),
-        "kind": tuple(PLANNERS if method.name == "StartPlan" else KINDS),
+        "kind": tuple(PLANNERS if method.name == "StartPlan" else OPERATION_TYPES),
         "content": (parsers.cluster_file(inputs),) if method.name == "StartPlan" else TOKENS,
     }
     count = inputs.random.choice((1, 4, 8)) if method.client_streaming else 1
@@ -115,7 +115,7 @@ def _value(field: Any, message: Any, inputs: Inputs) -> Any:
 
 def _document(name: str, message: Any, inputs: Inputs) -> bytes:
     kind = DOCUMENTS.get(name)
-    if name == "arguments" and (chosen := KINDS.get(message.kind) or PLANNERS.get(message.kind)):
+    if name == "arguments" and (chosen := OPERATION_TYPES.get(message.kind) or PLANNERS.get(message.kind)):
         kind = chosen.arguments
     if kind is None or (name == "spec" and inputs.chance(0.7)):
         return inputs.random.choice((b"", *TOKENS))

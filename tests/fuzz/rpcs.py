@@ -272,7 +272,7 @@ async def run(seed: str, count: int, directory: Path) -> Result:
 
     with (
         _recording_exceptions(result),
-        mock.patch("kubefort_coordinator.cluster.health_gates.run", run_gate),
+        mock.patch("kubefort_coordinator.cluster.health.health_gates.run", run_gate),
         mock.patch.object(Budget, "delay", return_value=0.0),  # see UNTHROTTLED
     ):
         async with serving(directory, UNTHROTTLED) as running:

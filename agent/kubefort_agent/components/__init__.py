@@ -9,7 +9,7 @@ from kubefort.kubeadm.flags import on_host
 
 from kubefort_agent.components.component import SCORE, UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount, customise
 from kubefort_agent.components.hardening import hardened
-from kubefort_agent.components.provided import with_files
+from kubefort_agent.components.host_files import with_files
 
 
 def component(name: str, context: Context) -> Component:

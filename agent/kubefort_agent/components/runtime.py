@@ -8,8 +8,8 @@ from pathlib import Path
 from kubefort.kubeadm.kubelet import chosen
 
 from kubefort_agent.components.component import Context
+from kubefort_agent.components.host_files import mirror_logins
 from kubefort_agent.components.kubelet import runtime_endpoint
-from kubefort_agent.components.provided import mirror_logins
 from kubefort_agent.host.containerd_merge import CNI_PLUGINS, Needs
 from kubefort_agent.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Resource, Unit
 

@@ -10,7 +10,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
-from kubefort_agent.components import provided
+from kubefort_agent.components import host_files
 from kubefort_agent.components.bundled_runtime import from_bundle, planned_facts
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.runtime import CNI_CONFIG, containerd_needs
@@ -18,7 +18,7 @@ from kubefort_agent.host import Host, containerd_plan, facts
 from kubefort_agent.host.containerd_merge import hosts_files, legacy_registries
 from kubefort_agent.host.containerd_plan import Plan
 from kubefort_agent.host.edits import changed_keys, get, local, read
-from kubefort_agent.resources.provided import ProvidedFile
+from kubefort_agent.resources.host_files import ProvidedFile
 
 NAME = "ContainerdConfig"
 
@@ -95,14 +95,14 @@ async def other_networks(host: Host, spec: NodeSpec) -> list[Check]:
 async def registry_files(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the hosts.toml files for `registries` displace no settings of the owner (RegistryConfig)."""
     found = []
-    for resource in provided.resources(Context(spec, await facts.gather(host.root))):
-        if not isinstance(resource, ProvidedFile) or resource.parts[:1] != (provided.HOSTS_HEADER,):
+    for resource in host_files.resources(Context(spec, await facts.gather(host.root))):
+        if not isinstance(resource, ProvidedFile) or resource.parts[:1] != (host_files.HOSTS_HEADER,):
             continue
         text, directory = read(host.root, str(resource.path)), resource.path.parent
         if text is None:  # containerd uses certificates in the directory only while there is no hosts.toml
             names = sorted(each.name for each in host.path(directory).glob("*") if each.suffix in (".crt", ".cert"))
         else:
-            names = [] if text.startswith(provided.HOSTS_HEADER.encode()) else [resource.path.name]
+            names = [] if text.startswith(host_files.HOSTS_HEADER.encode()) else [resource.path.name]
         if names:
             message = f"`registries` in cluster.yaml would take the place of {', '.join(names)} in {directory}"
             hint = f"add those settings to cluster.yaml and move the files away, or remove {directory.name} from it"

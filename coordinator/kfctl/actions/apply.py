@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import click
-from kubefort.config import addon_files, loader, provided
+from kubefort.config import addon_files, host_files, loader
 from kubefort.errors import Refused
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.operation import ApplyArguments, Plan
@@ -61,7 +61,7 @@ async def send(client: Client, file: Path, *, dry_run: bool, consent: Consent = 
     current = overview.cluster
     parsed, _ = loader.parse(content, str(file), current)
     addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
-    stored = await client.store_files(provided.read(parsed, file.parent, current) | addons, dry_run)
+    stored = await client.store_files(host_files.read(parsed, file.parent, current) | addons, dry_run)
     arguments = ApplyArguments(str(file), content, stored, consent.remove_pod_network, consent.skip_delete_hooks)
     plan = await client.start_plan("apply", arguments, dry_run)
     for warning in plan.warnings:

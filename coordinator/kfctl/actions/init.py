@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from kubefort.config import addon_files, loader, provided
+from kubefort.config import addon_files, host_files, loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
@@ -14,9 +14,9 @@ from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.health import COMPLETE_PHASE
+from kubefort.model.host_files import with_sources
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import Overview
-from kubefort.model.provided import with_sources
 from kubefort.pki import identity
 from kubefort.system import paths
 from msgspec.structs import replace
@@ -103,7 +103,7 @@ def read_input(options: InitOptions, note: Callable[[str], None]) -> tuple[Clust
     if options.cluster_file is None:
         return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), host
     file, warnings = loader.load(options.cluster_file)
-    provided.read(file, config_directory(options))
+    host_files.read(file, config_directory(options))
     addon_files.read(file, config_directory(options))
     bundles.require_signed(options.bundles, file.trusted_keys)
     for warning in warnings:
@@ -163,7 +163,7 @@ async def _operation(
     for warning in warnings:
         report.note(f"warning: {warning}")
     directory = config_directory(options)
-    stored = await client.store_files(provided.read(cluster, directory) | addon_files.read(cluster, directory))
+    stored = await client.store_files(host_files.read(cluster, directory) | addon_files.read(cluster, directory))
     cluster = addon_files.with_stored(with_sources(cluster, lambda source: stored.get(source, source)), stored)
     if earlier is not None and overview.cluster is not None:
         changed = differences(overview.cluster, cluster)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from kubefort.config import addon_files, loader, provided, strict_yaml
+from kubefort.config import addon_files, host_files, loader, strict_yaml
 from kubefort.config.flag_check import name_problems
 from kubefort.errors import InvalidInput
 from kubefort.model.bundle import BundleArtifact, read_bundle
@@ -16,7 +16,7 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
     """Return the warnings of a valid cluster.yaml. Raises InvalidInput with the errors of an invalid one."""
     content = loader.read(path)
     file, warnings = loader.parse(content, str(path))
-    provided.read(file, path.parent)
+    host_files.read(file, path.parent)
     addon_files.read(file, path.parent)
     cluster, binaries = file.cluster(), dict[str, BundleArtifact]()
     if bundle is not None:

@@ -272,7 +272,7 @@ class Client:
         return (await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))).kubernetes_version
 
     async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:
-        """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.provided)."""
+        """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.host_files)."""
         stored = {}
         for name, content in contents.items():
             request = wire.StoreFileRequest(content=content, dry_run=dry_run)

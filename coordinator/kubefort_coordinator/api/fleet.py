@@ -14,8 +14,8 @@ from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
 from kubefort.model.health import HostHealth
+from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import OperationState
-from kubefort.model.provided import secret_name, sources
 from kubefort.model.routes import RouteTable
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Event, NodeStatus

@@ -19,13 +19,13 @@ from kubefort.model.cluster import WORKER
 
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.engine import journal, queue
-from kubefort_coordinator.engine.operation import Kind
-from kubefort_coordinator.operations.registry import KINDS, PLANNERS, interruption
+from kubefort_coordinator.engine.operation import OperationType
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS, interruption
 from kubefort_coordinator.state.records import OperationRecord, Records
 
 _UPGRADE = "version hosts maxUnavailable drain gate groups skipped rollback bandwidth ignoredChecks skipUnreachable"
 
-OPERATOR_KINDS: Mapping[str, str] = {
+OPERATOR_TYPES: Mapping[str, str] = {
     # Kind of operation or plan: the arguments that the role "operator" may set. "host" must be an ordinary worker.
     "cordon": "host drain",
     "uncordon": "host drain",
@@ -54,13 +54,13 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
     """Return the lowest role that may send this request. Raises InvalidInput if its arguments cannot be decoded."""
     name = method.rpartition("/")[2]
     if name in ("StartOperation", "StartPlan"):
-        kind = (KINDS if name == "StartOperation" else PLANNERS).get(request.kind)
-        if kind is None or request.kind not in OPERATOR_KINDS:
+        kind = (OPERATION_TYPES if name == "StartOperation" else PLANNERS).get(request.kind)
+        if kind is None or request.kind not in OPERATOR_TYPES:
             return "admin"
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
-        if isinstance(kind, Kind):
-            interrupts = partial(kind.interrupts, arguments)
-            if not _may_manage(_aborted(request.kind, kind.hosts(arguments), records, interrupts), records):
+        if isinstance(kind, OperationType):
+            preempts = partial(kind.preempts, arguments)
+            if not _may_manage(_aborted(request.kind, kind.hosts(arguments), records, preempts), records):
                 return "admin"
         return role_for_operation(request.kind, journal.stored(arguments), records)
     if name in ("AbortOperation", "ResumeOperation"):
@@ -72,7 +72,7 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
         if name == "ResumeOperation" and first.state.status != "running":
             affected += _aborted(first.state.kind, first.hosts, records)
             # The hosts keep these ignored checks, as after a join with them.
-            own_argument = "ignoredChecks" in OPERATOR_KINDS.get(first.state.kind, "")
+            own_argument = "ignoredChecks" in OPERATOR_TYPES.get(first.state.kind, "")
             if request.ignored_checks and not own_argument and _any_privileged(first.hosts, records):
                 return "admin"
         return _operator_if(_may_manage(affected, records))
@@ -94,8 +94,8 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
 def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records) -> OperatorRole:
     """Return the lowest role that may start, resume or abort an operation. `arguments` are as journalled."""
     return _operator_if(
-        kind in OPERATOR_KINDS
-        and {*arguments} <= {*OPERATOR_KINDS[kind].split()}
+        kind in OPERATOR_TYPES
+        and {*arguments} <= {*OPERATOR_TYPES[kind].split()}
         and not arguments.get("gate", {}).get("command")  # it runs on the coordinator's host
         and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
         and not any(map(is_privileged_label, arguments.get("change", {}).get("labels", ())))
@@ -111,7 +111,7 @@ def _deletes(drain: Mapping[str, Any]) -> bool:
 
 
 def _aborted(
-    kind: str, hosts: Iterable[str], records: Records, interrupts: Callable[[OperationRecord], bool] = lambda _: False
+    kind: str, hosts: Iterable[str], records: Records, preempts: Callable[[OperationRecord], bool] = lambda _: False
 ) -> list[OperationRecord]:
     """Return the running operations that starting or resuming one of this kind aborts."""
     return [
@@ -119,7 +119,7 @@ def _aborted(
         for each in records.operations()
         if each.state.status == "running"
         and (
-            interrupts(each)
+            preempts(each)
             or interruption(each.state.kind, kind, same_host=not {*each.hosts}.isdisjoint(hosts)) == "interrupt"
         )
     ]

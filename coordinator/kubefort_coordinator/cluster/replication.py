@@ -8,7 +8,7 @@ from __future__ import annotations
 import kubefort
 from kubefort.model.operation import StoreArguments
 
-from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 

@@ -1,9 +1,9 @@
-"""The files that the operator provides for `files`, `registries`, `proxy` and `addons`. See kubefort.model.provided."""
+"""The files for `files`, `registries`, `proxy` and `addons` of cluster.yaml. See kubefort.model.host_files."""
 
 from __future__ import annotations
 
 from kubefort.errors import InvalidInput
-from kubefort.model import document, provided
+from kubefort.model import document, host_files
 from kubefort.model.cluster import Cluster
 
 from kubefort_coordinator.context import Coordinator
@@ -13,8 +13,8 @@ from kubefort_coordinator.state.records import Records
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
     """Raise InvalidInput unless the coordinator has every file that the settings name."""
     stored = coordinator.pki.stored_files()
-    for source in (*provided.sources(cluster), *(source for each in cluster.all_addons for source in each.files)):
-        if not provided.is_stored(source) or provided.secret_name(source) not in stored:
+    for source in (*host_files.sources(cluster), *(source for each in cluster.all_addons for source in each.files)):
+        if not host_files.is_stored(source) or host_files.secret_name(source) not in stored:
             raise InvalidInput(
                 f"the coordinator does not have the file {source}",
                 "name the file's path in cluster.yaml and re-run the command",
@@ -36,4 +36,4 @@ def in_use(records: Records) -> set[str]:
         [host.fields for host in records.hosts()],
         [each.arguments for each in unfinished],
     )
-    return set(map(provided.secret_name, provided.references(document.encode(texts).decode())))
+    return set(map(host_files.secret_name, host_files.references(document.encode(texts).decode())))

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from kubefort.model.cluster import CONTROL_PLANE
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S
+from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HostRecord
 from kubefort_coordinator.util.text import format_names

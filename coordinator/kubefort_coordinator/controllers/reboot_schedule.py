@@ -13,7 +13,7 @@ from kubefort.model import windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments, suspends_schedule
 
-from kubefort_coordinator.cluster import health_gates, host_health
+from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HealthBaseline, HostRecord

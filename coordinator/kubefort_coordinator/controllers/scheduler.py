@@ -15,7 +15,7 @@ from kubefort.system import log
 
 from kubefort_coordinator.cluster import etcd_repair, replication, snapshots, vip
 from kubefort_coordinator.cluster.addons import drift
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import reboot_schedule

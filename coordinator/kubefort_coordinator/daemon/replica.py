@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model import coordinators, provided
+from kubefort.model import coordinators, host_files
 from kubefort.model.coordinators import Coordinators
 from kubefort.pki import identity
 from kubefort.system import files, paths
@@ -32,7 +32,7 @@ from kubefort_coordinator.state.store.sqlite import SqliteStore
 REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
-_PROVIDED = f"secrets/{provided.SECRET_PREFIX}"
+_PROVIDED = f"secrets/{host_files.SECRET_PREFIX}"
 _PRUNED = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _PROVIDED)
 
 

@@ -23,7 +23,7 @@ from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.node import drain
-from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.util import memory
 
 LOG = log.get("server")
@@ -34,7 +34,7 @@ class Server:
 
     def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
-        self.runner = Runner(coordinator, KINDS, interruption)
+        self.runner = Runner(coordinator, OPERATION_TYPES, interruption)
         gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
         self.rpcs = gate.counts
         limits = limits or Limits()

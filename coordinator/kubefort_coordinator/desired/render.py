@@ -14,7 +14,7 @@ from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
 from kubefort.model.cluster import CONTROL_PLANE, NO_REBOOT_SCHEDULE, ROLLED_OUT, Cluster, ComponentSettings, RunMode
-from kubefort.model.provided import files_for
+from kubefort.model.host_files import files_for
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
 

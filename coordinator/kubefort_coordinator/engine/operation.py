@@ -1,4 +1,4 @@
-"""The definition of a kind of operation."""
+"""The definition of a type of operation."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ async def _ready(coordinator: Coordinator) -> None:
 
 
 @dataclass(frozen=True)
-class Kind:
-    """A kind of operation.
+class OperationType:
+    """A type of operation.
 
     Attributes:
-        name: The name of the kind, which is also the prefix of its operation IDs.
+        name: The `kind` of its requests, which is also the prefix of its operation IDs.
         arguments: The document type of the request.
         title: Returns the description that operators see.
         hosts: Returns the hosts that the operation affects.
@@ -37,9 +37,9 @@ class Kind:
         resumed_by_request: Returns whether an identical request resumes a stopped operation, or starts a new one.
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
-        interrupts: Returns whether the new operation aborts a running one, whatever the concurrency table says.
-        overtakes: Returns whether an operation (the first) starts at once instead of queueing behind another one.
-        yields: Returns whether a running operation is aborted in favor of a new one that it would otherwise forbid.
+        preempts: Returns whether the new operation aborts a running one, whatever the concurrency table says.
+        skips_queue: Returns whether an operation (the first) starts at once instead of queueing behind another one.
+        preemptible: Returns whether a running operation is aborted for a new one that it would otherwise forbid.
         ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
         warnings: Returns what an operator should know before the operation starts.
         live_warnings: Returns additional warnings for a dry run, which require querying the cluster.
@@ -59,9 +59,9 @@ class Kind:
     resumed_by_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
-    interrupts: Callable[[Any, OperationRecord], bool] = lambda arguments, running: False
-    overtakes: Callable[[OperationRecord, OperationRecord], bool] = lambda own, ahead: False
-    yields: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
+    preempts: Callable[[Any, OperationRecord], bool] = lambda arguments, running: False
+    skips_queue: Callable[[OperationRecord, OperationRecord], bool] = lambda own, ahead: False
+    preemptible: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
     ended: Callable[[Coordinator], None] = lambda coordinator: None
     warnings: Callable[[Any, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
     live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing

@@ -46,7 +46,7 @@ class Pause:
 
 
 class Withdrawn(KubefortError):
-    """Fails the operation and withdraws it (see Kind.withdraw), so that it does not stand in the way of another."""
+    """Fails the operation and withdraws it (see OperationType.withdraw), so that it does not block another."""
 
 
 Outcome = Done | Wait | Pause

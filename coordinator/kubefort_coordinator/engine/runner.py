@@ -19,7 +19,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine import journal, queue
 from kubefort_coordinator.engine.concurrency import Policy
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.engine.progress import Progress
 from kubefort_coordinator.state.records import OperationRecord
@@ -40,7 +40,7 @@ class Runner:
     waits for is kept only in memory. For operations that were requested together, see engine.queue.
     """
 
-    def __init__(self, coordinator: Coordinator, kinds: Mapping[str, Kind], policy: Policy) -> None:
+    def __init__(self, coordinator: Coordinator, kinds: Mapping[str, OperationType], policy: Policy) -> None:
         self._coordinator = coordinator
         self._records = coordinator.records
         self._kinds = kinds
@@ -52,7 +52,7 @@ class Runner:
 
     # Operator requests
 
-    def kind(self, name: str) -> Kind:
+    def kind(self, name: str) -> OperationType:
         """Return the kind of operation with this name. Raises InvalidInput if there is none."""
         if name not in self._kinds:
             raise InvalidInput(f"unknown kind of operation {name!r}", f"choose from {', '.join(sorted(self._kinds))}")
@@ -83,14 +83,14 @@ class Runner:
             resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
             if resumable and not journal.outdated(self._records, same):
                 with self._records.transaction():
-                    for running in filter(partial(kind.interrupts, arguments), self._running()):
+                    for running in filter(partial(kind.preempts, arguments), self._running()):
                         self.abort(running.state.id)
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
                     return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
         if kind.satisfied(arguments, self._coordinator):
             return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
-        interrupted = self._check_conflicts(kind_name, kind.hosts(arguments), partial(kind.interrupts, arguments))
+        interrupted = self._check_conflicts(kind_name, kind.hosts(arguments), partial(kind.preempts, arguments))
         state = OperationState(
             id=journal.new_id(self._records, kind_name),
             kind=kind_name,
@@ -249,7 +249,7 @@ class Runner:
         for other in self._running():
             if other.state.id == record.state.id:
                 return None
-            if (kind := self._kinds.get(record.state.kind)) and kind.overtakes(record, other):
+            if (kind := self._kinds.get(record.state.kind)) and kind.skips_queue(record, other):
                 continue
             same_host = bool(set(other.hosts) & set(record.hosts))
             if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "concurrent":
@@ -257,17 +257,17 @@ class Runner:
         return None
 
     def _check_conflicts(
-        self, kind_name: str, hosts: tuple[str, ...], interrupts: Callable[[OperationRecord], bool] = lambda _: False
+        self, kind_name: str, hosts: tuple[str, ...], preempts: Callable[[OperationRecord], bool] = lambda _: False
     ) -> list[str]:
-        """Return the IDs of the running operations that a new one interrupts. Raises Refused if one forbids it."""
+        """Return the IDs of the running operations that a new one preempts. Raises Refused if one forbids it."""
         interrupted = []
         for running in self._running():
             same_host = bool(set(running.hosts) & set(hosts))
             what = (
-                "interrupt" if interrupts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
+                "interrupt" if preempts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
             )
             kind = self._kinds.get(running.state.kind)
-            if what == "refuse" and not (kind and kind.yields(running, self._coordinator)):
+            if what == "refuse" and not (kind and kind.preemptible(running, self._coordinator)):
                 raise Refused(
                     f"another operation is running: {running.state.title} ({running.state.id})",
                     f"wait for it to finish, or run `kfctl operation abort {running.state.id}`",
@@ -276,7 +276,7 @@ class Runner:
                 interrupted.append(running.state.id)
         return interrupted
 
-    def _start(self, kind: Kind, arguments: Document, state: OperationState, request: str = "") -> None:
+    def _start(self, kind: OperationType, arguments: Document, state: OperationState, request: str = "") -> None:
         """Record what the operation changes when it begins, and journal it with its phases."""
         with self._coordinator.publisher.transaction():
             kind.begin(arguments, self._coordinator)
@@ -284,7 +284,7 @@ class Runner:
             record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
             self._records.put_operation(record)
 
-    def _start_deferred(self, kind: Kind, record: OperationRecord) -> None:
+    def _start_deferred(self, kind: OperationType, record: OperationRecord) -> None:
         arguments = kind.resolve(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
         kind.check(arguments, self._coordinator)
         state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))

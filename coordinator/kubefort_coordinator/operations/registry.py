@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, Interruption
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.planner import Planner
 from kubefort_coordinator.operations.apply import planner as apply
 from kubefort_coordinator.operations.certs import import_signed, renew, rotate, rotate_fleet_ca, rotate_snapshot_key
@@ -17,44 +17,44 @@ from kubefort_coordinator.operations.reconfigure import addons, convert, load_ba
 from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, reboot, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key, service_pool
 
-GROUPS: Mapping[str, tuple[Kind, ...]] = {
+GROUPS: Mapping[str, tuple[OperationType, ...]] = {
     # Row and column of `INTERRUPTIONS` → the kinds that it applies to.
-    "bootstrap": (bootstrap.KIND, adopt.KIND),
-    "join": (join.KIND, rebuild.KIND),
-    "reset": (reset.KIND,),
-    "upgrade": (cluster.KIND, component.KIND, reboot.KIND),
+    "bootstrap": (bootstrap.OPERATION_TYPE, adopt.OPERATION_TYPE),
+    "join": (join.OPERATION_TYPE, rebuild.OPERATION_TYPE),
+    "reset": (reset.OPERATION_TYPE,),
+    "upgrade": (cluster.OPERATION_TYPE, component.OPERATION_TYPE, reboot.OPERATION_TYPE),
     "rolling": (
-        convert.KIND,
-        restart.KIND,
-        settings.KIND,
-        load_balancer.KIND,
-        renew.KIND,
-        rotate.KIND,
-        rotate_fleet_ca.KIND,
-        self_upgrade.KIND,
-        store.KIND,
-        addons.KIND,
+        convert.OPERATION_TYPE,
+        restart.OPERATION_TYPE,
+        settings.OPERATION_TYPE,
+        load_balancer.OPERATION_TYPE,
+        renew.OPERATION_TYPE,
+        rotate.OPERATION_TYPE,
+        rotate_fleet_ca.OPERATION_TYPE,
+        self_upgrade.OPERATION_TYPE,
+        store.OPERATION_TYPE,
+        addons.OPERATION_TYPE,
         addons.REPAIR,
     ),
-    "vip": (move.KIND, rotate_key.KIND),
+    "vip": (move.OPERATION_TYPE, rotate_key.OPERATION_TYPE),
     "drain": (drain.DRAIN,),
     "cordon": (drain.CORDON, drain.UNCORDON),
-    "label": (labels.KIND, service_pool.KIND),
+    "label": (labels.OPERATION_TYPE, service_pool.OPERATION_TYPE),
     "snapshot": (
         snapshot.SAVE,
         snapshot.VERIFY,
         snapshot.FETCH,
         snapshot.DELETE,
-        defragment.KIND,
-        rotate_snapshot_key.KIND,
+        defragment.OPERATION_TYPE,
+        rotate_snapshot_key.OPERATION_TYPE,
         # These run concurrently, because any other operation may be waiting for them.
-        import_signed.KIND,
-        force_sync.KIND,
-        confirm_restore.KIND,
+        import_signed.OPERATION_TYPE,
+        force_sync.OPERATION_TYPE,
+        confirm_restore.OPERATION_TYPE,
     ),
-    "restore": (restore.KIND,),
+    "restore": (restore.OPERATION_TYPE,),
 }
-KINDS: Mapping[str, Kind] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}
+OPERATION_TYPES: Mapping[str, OperationType] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}
 PLANNERS: Mapping[str, Planner] = {each.name: each for each in (apply.PLANNER, multi_minor.PLANNER)}
 
 _GROUP_OF = {kind.name: group for group, kinds in GROUPS.items() for kind in kinds}

@@ -14,7 +14,7 @@ from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.clients.etcd.client import EtcdClient, Member, NotInSync
 from kubefort_coordinator.clients.etcd.quorum import add_blocker, remove_blocker
 from kubefort_coordinator.cluster.etcd_members import member_health, member_of, peer_url
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait

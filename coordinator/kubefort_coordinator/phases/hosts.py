@@ -8,7 +8,8 @@ from typing import ClassVar
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import CONTROL_PLANE
 
-from kubefort_coordinator.cluster import health_gates, host_health, pod_subnets, preflight, unchecked
+from kubefort_coordinator.cluster import pod_subnets, preflight, unchecked
+from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all

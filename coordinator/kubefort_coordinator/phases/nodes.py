@@ -10,8 +10,8 @@ from kubefort.model.health import COMPLETE_PHASE
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.health.network import lacks_plugin
-from kubefort_coordinator.cluster.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import labelled_node_of, reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all

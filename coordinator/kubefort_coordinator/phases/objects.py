@@ -45,7 +45,7 @@ class ApplyObjects(Phase):
 
 
 @dataclass(frozen=True)
-class ApplyAddons(Phase):
+class ApplyCoreComponents(Phase):
     """Install kube-proxy and CoreDNS."""
 
     name: ClassVar[str] = "apply-addons"

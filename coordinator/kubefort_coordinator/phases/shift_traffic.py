@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort_coordinator.cluster import vip
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all

@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.system.retry import within
 
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
-from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
+from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.state import retention

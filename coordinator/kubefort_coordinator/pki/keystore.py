@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES
 from kubefort.kubeadm.certificates import CertificateAuthority as CAName
-from kubefort.model import provided
+from kubefort.model import host_files
 from kubefort.model.cluster import CONTROL_PLANE, KeyAlgorithm, Role
 from kubefort.model.keys import SECRETS, SIGNING, Key
 from kubefort.pki import fleet_ca, identity
@@ -276,17 +276,17 @@ class Pki:
                 files.remove(path)
 
     def store_file(self, content: bytes, dry_run: bool = False) -> str:
-        """Store a file from the operator, and return its reference (see kubefort.model.provided).
+        """Store a file from the operator, and return its reference (see kubefort.model.host_files).
 
         The reference is random, so that someone who sees the cluster settings cannot test guesses of a password.
         Content that is already stored keeps its reference.
         """
-        for path in sorted((self._directory / "secrets").glob(f"{provided.SECRET_PREFIX}*")):
+        for path in sorted((self._directory / "secrets").glob(f"{host_files.SECRET_PREFIX}*")):
             if path.stat().st_size == len(content) and path.read_bytes() == content:
-                return provided.STORED + path.name.removeprefix(provided.SECRET_PREFIX)
-        source = provided.STORED + secrets.token_hex(16)
+                return host_files.STORED + path.name.removeprefix(host_files.SECRET_PREFIX)
+        source = host_files.STORED + secrets.token_hex(16)
         if not dry_run:
-            self._make(f"secrets/{provided.secret_name(source)}", lambda: content)
+            self._make(f"secrets/{host_files.secret_name(source)}", lambda: content)
             self._previewed.clear()
             return source
         self._previewed.pop(source, None)
@@ -297,11 +297,11 @@ class Pki:
 
     def stored_file(self, source: str) -> bytes:
         """Return a file from the operator. The files of a dry run are only in memory."""
-        return self._previewed[source] if source in self._previewed else self.secret(provided.secret_name(source))
+        return self._previewed[source] if source in self._previewed else self.secret(host_files.secret_name(source))
 
     def stored_files(self) -> set[str]:
         """Return the secret names of the files from the operator."""
-        return {path.name for path in (self._directory / "secrets").glob(f"{provided.SECRET_PREFIX}*")}
+        return {path.name for path in (self._directory / "secrets").glob(f"{host_files.SECRET_PREFIX}*")}
 
     def prune_files(self, used: set[str]) -> None:
         """Delete the files from the operator whose secret names are not in `used`."""

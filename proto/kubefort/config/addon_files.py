@@ -23,7 +23,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.addons import MAX_BYTES, POD_NETWORK, Addon
 from kubefort.model.cluster import Cluster
-from kubefort.model.provided import is_stored
+from kubefort.model.host_files import is_stored
 
 C = TypeVar("C", bound=Cluster)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kubefort.config import addons, cis, node_settings, provided
+from kubefort.config import addons, cis, host_files, node_settings
 from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
@@ -128,9 +128,9 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += key_problems(cluster.trusted_keys)
     for name, settings in cluster.components.items():
         found += _component(name, settings)
-    found += (Problem(path, message) for path, message in provided.errors(cluster))
+    found += (Problem(path, message) for path, message in host_files.errors(cluster))
     if not any(each.path.startswith("registries.") for each in found):
-        found += (Problem(path, message, "warning") for path, message in provided.warnings(cluster))
+        found += (Problem(path, message, "warning") for path, message in host_files.warnings(cluster))
     found += value_problems(cluster)
     # The profile's flags depend on the version.
     versioned = not any(each.severity == "error" and each.path == "kubernetesVersion" for each in found)

@@ -1,7 +1,7 @@
 """Add-ons: the manifests and Helm charts that `addons` in cluster.yaml lists. No I/O.
 
 kfctl stores their local files and inline values on the coordinator, and replaces them with references (see
-kubefort.model.provided). So settings and operations hold no values, which can be secrets.
+kubefort.model.host_files). So settings and operations hold no values, which can be secrets.
 """
 
 from __future__ import annotations

@@ -169,7 +169,7 @@ class ProvidedCA(Document, frozen=True):
 class HostFile(Document, frozen=True):
     """A file to write at `path` on the control-plane hosts, and on workers if they need it or `allHosts` is set.
 
-    Its content is `content`, or the file `source` (see kubefort.model.provided). It is mounted into `components`, and
+    Its content is `content`, or the file `source` (see kubefort.model.host_files). It is mounted into `components`, and
     into every component whose settings contain its path.
     """
 
@@ -182,7 +182,7 @@ class HostFile(Document, frozen=True):
 
 
 class Registry(Document, frozen=True):
-    """How hosts pull from one image registry. `mirrors` are URLs. For the files, see kubefort.model.provided."""
+    """How hosts pull from one image registry. `mirrors` are URLs. For the files, see kubefort.model.host_files."""
 
     mirrors: tuple[str, ...] = ()
     username: str = ""

@@ -120,7 +120,7 @@ class ConfigureArguments(Document, frozen=True):
 class ApplyArguments(Document, frozen=True):
     """Make the cluster match a cluster.yaml. `name` is the path that the operator gave, for error messages.
 
-    `stored` maps each file that it names to the file's reference on the coordinator (see kubefort.model.provided).
+    `stored` maps each file that it names to the file's reference on the coordinator (see kubefort.model.host_files).
     """
 
     name: str

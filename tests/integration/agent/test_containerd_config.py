@@ -12,8 +12,8 @@ from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.model import health
 from kubefort.model.cluster import Registry
-from kubefort.model.provided import secret_name, with_sources
-from kubefort_agent.components import provided
+from kubefort.model.host_files import secret_name, with_sources
+from kubefort_agent.components import host_files
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.runtime import containerd_needs
 from kubefort_agent.host import Host, facts
@@ -307,7 +307,7 @@ async def test_image_is_pulled_from_a_mirror_that_asks_for_a_token(containerd: R
         file, _ = loader.parse(text.replace("127.0.0.1:5001", url.removeprefix("http://")).encode(), "cluster.yaml")
         cluster = msgspec.structs.replace(make_cluster(), registries=with_sources(file, lambda _: stored).registries)
         context = Context(make_spec(cluster), await facts.gather(host.root))
-        for each in provided.resources(context):
+        for each in host_files.resources(context):
             if not isinstance(each, Secret):
                 await each.apply(host)
         await converge(host, containerd_needs(context))

@@ -10,7 +10,7 @@ import pytest
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.service.agent import Agent
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 
 from tests.support.coordinator.agent import NOTHING, Checks, no_checks
 from tests.support.coordinator.records import CLUSTER

@@ -22,7 +22,7 @@ from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.vip import client
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
@@ -95,7 +95,7 @@ class VipCluster:
         for host in self.hosts.values():
             host.start()
         await asyncio.to_thread(self.lab.wait_holder, 1)
-        self.runner = Runner(self.coordinator, KINDS, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
         self.tasks = [asyncio.create_task(self.agents()), asyncio.create_task(self.runner.run())]
         while any(self.coordinator.sessions.session(name).status is None for name in self.hosts):
             await asyncio.sleep(0.05)

@@ -136,7 +136,7 @@ async def site_of(server: ApiServer, directory: Path, helm: Path, namespace: str
     cluster = Cluster(CURRENT, endpoint="api.example:8443", pod_network="external")
     coordinator.records.put_cluster(ClusterRecord(cluster=cluster, first="cp-1", bootstrapped=True))
     coordinator.kubernetes = lambda *hosts: server.client_of("kubefort", "system:masters")  # type: ignore[method-assign]
-    runner = Runner(coordinator, registry.KINDS, registry.interruption)
+    runner = Runner(coordinator, registry.OPERATION_TYPES, registry.interruption)
     site = Site(coordinator, runner, server, directory, helm, namespace)
     site.write_bundle({})
     task = asyncio.create_task(runner.run())

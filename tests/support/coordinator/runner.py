@@ -11,10 +11,10 @@ from typing import ClassVar
 from kubefort.model.document import Document
 from kubefort.model.operation import OperationState
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 
 
 class Arguments(Document, frozen=True):
@@ -54,14 +54,14 @@ class Bench:
 
         Fake.deadline = self.deadline
         table = {
-            name: Kind(
+            name: OperationType(
                 name,
                 Arguments,
                 lambda arguments: f"Try {', '.join(arguments.hosts)}",
                 lambda arguments: arguments.hosts,
                 lambda arguments, _: tuple(Fake(host) for host in arguments.hosts),
             )
-            for name in KINDS
+            for name in OPERATION_TYPES
         }
         self.runner = Runner(self.coordinator, table, interruption)
         self.task = asyncio.create_task(self.runner.run())

@@ -16,7 +16,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.support.vip.status import ACTIVE, BACKUP
@@ -53,7 +53,7 @@ class Fleet:
         self.deaf: set[str] = set()
         self.sick: set[str] = set()
         self.history: list[tuple[str, tuple[int, ...], int | None, str]] = []
-        self.runner = Runner(self.coordinator, KINDS, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
         self.tasks = [asyncio.create_task(self.runner.run()), asyncio.create_task(self.apply_specs())]
 
     async def close(self) -> None:

@@ -20,7 +20,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.preflight import preflight
 from kubefort_agent.resources import Resource
-from kubefort_agent.resources.provided import ProvidedFile
+from kubefort_agent.resources.host_files import ProvidedFile
 from kubefort_agent.service.agent import Agent
 
 

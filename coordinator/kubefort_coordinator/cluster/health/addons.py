@@ -21,8 +21,8 @@ from kubefort.system.retry import within
 from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
 from kubefort_coordinator.cluster.addons import content
+from kubefort_coordinator.cluster.health.host_health import pod_ready
 from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
-from kubefort_coordinator.cluster.host_health import pod_ready
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord
 from kubefort_coordinator.util.text import format_names

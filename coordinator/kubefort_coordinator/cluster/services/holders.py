@@ -11,7 +11,7 @@ from kubefort.model.overview import ServiceAddressOverview
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.status import ServiceAddressStatus
 
-from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S
+from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.service_addresses import by_node
 from kubefort_coordinator.desired.service_progress import Notice

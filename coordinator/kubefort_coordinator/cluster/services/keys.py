@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.services.holders import involved, reported
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.service_addresses import by_node

@@ -7,7 +7,7 @@ import contextlib
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model import provided
+from kubefort.model import host_files
 from kubefort.model.cluster import RunMode
 from kubefort.model.document import Document
 from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments
@@ -23,7 +23,14 @@ from kubefort_coordinator.operations.vip import service_pool
 
 _KINDS = {
     kind.name: kind
-    for kind in (addons.KIND, convert.KIND, settings.KIND, load_balancer.KIND, store.KIND, service_pool.KIND)
+    for kind in (
+        addons.OPERATION_TYPE,
+        convert.OPERATION_TYPE,
+        settings.OPERATION_TYPE,
+        load_balancer.OPERATION_TYPE,
+        store.OPERATION_TYPE,
+        service_pool.OPERATION_TYPE,
+    )
 }
 _PODS_TIMEOUT_S = 5.0
 _ADDON_FIELDS = {"addons": "addons", "pod_network_manifests": "podNetworkManifests"}
@@ -41,7 +48,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
 
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
-    file = provided.with_sources(file, lambda source: arguments.stored.get(source, source))
+    file = host_files.with_sources(file, lambda source: arguments.stored.get(source, source))
     named = loader.explicit_settings(arguments.content, arguments.name)
     found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}

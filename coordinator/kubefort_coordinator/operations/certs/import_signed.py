@@ -11,7 +11,7 @@ from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import CSRRecord
@@ -55,7 +55,7 @@ def phases(arguments: ImportArguments, coordinator: Coordinator) -> tuple[Phase,
     return (StoreCertificates(answers=tuple(answers)),)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="import-certificates",
     arguments=ImportArguments,
     title=lambda arguments: f"Import {len(arguments.certificates)} certificate(s)",

@@ -7,7 +7,7 @@ from kubefort.model.operation import RenewArguments
 
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.operations.certs.renew_phases import RenewCertificates
 
 
@@ -29,7 +29,7 @@ def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
         )
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="renew",
     arguments=RenewArguments,
     title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",

@@ -16,7 +16,7 @@ from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.certs.rotate_hosts import (
     ApplyKeyStep,
@@ -153,7 +153,7 @@ def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str,
     return tuple(found)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="rotate",
     arguments=RotateArguments,
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",

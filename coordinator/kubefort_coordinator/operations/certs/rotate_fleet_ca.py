@@ -18,7 +18,7 @@ from kubefort.model.operation import RotateFleetCAArguments
 from kubefort.pki import fleet_ca
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.operations.ha.store_phases import ROOT
 from kubefort_coordinator.state.records import FleetCARecord, HostRecord
@@ -223,7 +223,7 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
     return tuple(found)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name=NAME,
     arguments=RotateFleetCAArguments,
     title=lambda arguments: "Rotate the fleet CA",

@@ -14,8 +14,8 @@ import msgspec
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.keys import STEPS, Key, KeyStep, restarted_for
 
-from kubefort_coordinator.cluster import host_health
-from kubefort_coordinator.cluster.slices import in_slices
+from kubefort_coordinator.cluster.batched_updates import in_batches
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import has_reached_step
 from kubefort_coordinator.desired.render import reaches
@@ -81,7 +81,7 @@ class ApplyKeyStepOnWorkers(Phase):
         if rotation is None:
             return DONE
         due = [name for name in self.hosts if not has_reached_step(coordinator.records.require_host(name), self.step)]
-        await in_slices(coordinator, due, lambda name: _apply_step(coordinator, name, self.step, rotation.keys))
+        await in_batches(coordinator, due, lambda name: _apply_step(coordinator, name, self.step, rotation.keys))
         return await wait_concurrently(self.hosts, partial(host_health.keys_applied, coordinator), self.finished)
 
 

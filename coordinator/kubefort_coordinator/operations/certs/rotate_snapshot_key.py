@@ -8,7 +8,7 @@ from typing import ClassVar
 from kubefort.model.operation import RotateSnapshotKeyArguments
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 
 
@@ -28,7 +28,7 @@ class CreateSnapshotKey(Phase):
         return DONE
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="rotate-snapshot-key",
     arguments=RotateSnapshotKeyArguments,
     title=lambda arguments: "Rotate the snapshot key",

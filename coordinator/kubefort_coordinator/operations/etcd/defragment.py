@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.model.etcd_operation import DefragmentEtcdArguments
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.operations.etcd.defragment_phases import ClearAlarm, CompactEtcd, DefragmentEtcd
 
 
@@ -14,7 +14,7 @@ def check(_: DefragmentEtcdArguments, coordinator: Coordinator) -> None:
     coordinator.records.require_stacked_etcd()
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="defragment-etcd",
     arguments=DefragmentEtcdArguments,
     title=lambda arguments: "Defragment etcd",

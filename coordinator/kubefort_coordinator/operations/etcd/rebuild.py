@@ -8,7 +8,7 @@ from kubefort.model.etcd_operation import RebuildEtcdArguments
 
 from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcdMember
 from kubefort_coordinator.phases.control_plane import JoinEtcd
@@ -44,7 +44,7 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
         )
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="rebuild-etcd",
     arguments=RebuildEtcdArguments,
     title=lambda arguments: f"Rebuild the etcd member on {arguments.host}",

@@ -10,7 +10,7 @@ from kubefort.errors import Refused
 from kubefort_coordinator.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.state.records import HostRecord

@@ -15,7 +15,7 @@ from kubefort_coordinator.clients.etcd.snapshot_contents import ca_digests
 from kubefort_coordinator.cluster import etcd_repair, replication, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import versions
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.etcd.restore_phases import (
     ReportOldNodes,
@@ -29,7 +29,7 @@ from kubefort_coordinator.operations.ha.store import alone
 from kubefort_coordinator.operations.ha.store_phases import DeleteOldState, LeaveEtcd
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.old_keys import DropOldCAs, ReencryptSecrets
 from kubefort_coordinator.phases.snapshots import CopySnapshots
 from kubefort_coordinator.state.records import SnapshotRecord
@@ -90,7 +90,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
         StartNodes(hosts=(first,)),
         *(phase for host in others for phase in (JoinEtcd(host), StartControlPlane(host))),
         *((StartNodes(hosts=others),) if others else ()),
-        ApplyAddons(),
+        ApplyCoreComponents(),
         RegisterNodes(hosts=arguments.hosts),
         *(_after_snapshot(coordinator) if arguments.snapshot else ()),
         *((CopySnapshots(),) if arguments.discard else ()),
@@ -209,7 +209,7 @@ def ended(coordinator: Coordinator) -> None:
         coordinator.timers.reset("etcd-unreachable", record.etcd_token)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="etcd-restore",
     arguments=RestoreArguments,
     title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data on {arguments.host}'}",

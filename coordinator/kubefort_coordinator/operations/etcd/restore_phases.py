@@ -13,7 +13,7 @@ from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
 
 from kubefort_coordinator.cluster import etcd_repair, snapshots
 from kubefort_coordinator.cluster.etcd_members import peer_url
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all

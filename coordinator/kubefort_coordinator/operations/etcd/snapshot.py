@@ -12,7 +12,7 @@ from kubefort.model.etcd_operation import (
 
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.snapshots import (
     DeleteSnapshot,
@@ -45,7 +45,7 @@ def _phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Pha
     return (first, *replication_phases(coordinator))
 
 
-SAVE = Kind(
+SAVE = OperationType(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
     title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
@@ -54,7 +54,7 @@ SAVE = Kind(
     check=check,
 )
 
-VERIFY = Kind(
+VERIFY = OperationType(
     name="etcd-snapshot-verify",
     arguments=VerifySnapshotArguments,
     title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
@@ -70,7 +70,7 @@ async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -
     )
 
 
-FETCH = Kind(
+FETCH = OperationType(
     name="etcd-snapshot-fetch",
     arguments=FetchSnapshotArguments,
     title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
@@ -91,7 +91,7 @@ def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) 
         )
 
 
-DELETE = Kind(
+DELETE = OperationType(
     name="etcd-snapshot-delete",
     arguments=DeleteSnapshotArguments,
     title=lambda arguments: f"Delete etcd snapshot {arguments.name}",

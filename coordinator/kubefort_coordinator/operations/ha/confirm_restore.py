@@ -11,7 +11,7 @@ from kubefort.model.operation import ConfirmRestoreArguments
 
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.operations.ha.learn_phases import LearnHosts, LearnKeys
 from kubefort_coordinator.util.text import format_names
@@ -66,7 +66,7 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
     return tuple(found)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="confirm-restore",
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",

@@ -9,9 +9,9 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operation import ForceSyncArguments
 
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.operations.ha.learn_phases import LearnHosts, LearnKeys
 
@@ -81,7 +81,7 @@ def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[s
     return tuple(found)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="force-sync",
     arguments=ForceSyncArguments,
     title=lambda arguments: f"Force-sync {arguments.host}",

@@ -8,7 +8,7 @@ from kubefort.model.operation import StoreArguments
 
 from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.store_phases import LeaveEtcd, MigrateStore, ReturnToEtcd, StartCoordinators
 
@@ -60,7 +60,7 @@ def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
         coordinator.publisher.update_cluster(store_epoch=0)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="store",
     arguments=StoreArguments,
     title=lambda arguments: f"Move the coordinator state to {arguments.to}",

@@ -9,7 +9,8 @@ import msgspec
 from kubefort.model.cluster import StoreKind
 from kubefort.system import files, paths
 
-from kubefort_coordinator.cluster import health_gates, host_health, replication
+from kubefort_coordinator.cluster import replication
+from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.engine.queue import RECONNECT_S

@@ -11,7 +11,7 @@ from kubefort.system.paths import PKI
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.lifecycle import bootstrap
 from kubefort_coordinator.operations.lifecycle.adopt_kubelet import KeepKubeletSettings
@@ -80,11 +80,11 @@ def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     bootstrap.begin(arguments, coordinator)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="adopt",
     arguments=AdoptArguments,
     title=lambda arguments: f"{'Adopt' if arguments.proceed else 'Plan the adoption of'} {arguments.cluster.name}",
-    hosts=bootstrap.KIND.hosts,
+    hosts=bootstrap.OPERATION_TYPE.hosts,
     phases=phases,
     check=check,
     begin=begin,

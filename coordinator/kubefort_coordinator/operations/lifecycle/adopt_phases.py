@@ -9,9 +9,9 @@ from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import EtcdMembership
 
-from kubefort_coordinator.cluster import health_gates
 from kubefort_coordinator.cluster.etcd_members import peer_url
-from kubefort_coordinator.cluster.host_health import stable
+from kubefort_coordinator.cluster.health import health_gates
+from kubefort_coordinator.cluster.health.host_health import stable
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.state.records import HealthBaseline

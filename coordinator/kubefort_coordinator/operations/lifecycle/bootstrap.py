@@ -21,7 +21,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.desired.version_overrides import require_etcd_flags
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha import store
 from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
@@ -29,7 +29,7 @@ from kubefort_coordinator.phases.addons import install_phases
 from kubefort_coordinator.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts, WaitForHosts
 from kubefort_coordinator.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import ClusterRecord
 
@@ -67,7 +67,7 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         *(StartControlPlane(host) for host in others),
         ApplyObjects(),
         StartNodes(hosts=(first, *workers)),
-        ApplyAddons(),
+        ApplyCoreComponents(),
         *((StartNodes(hosts=others),) if others else ()),
         RegisterNodes(hosts=all_hosts, before_addons=bool(addons)),
         *((ApplyObjects(),) if others else ()),
@@ -156,7 +156,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
             )
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="bootstrap",
     arguments=BootstrapArguments,
     title=lambda arguments: f"Bootstrap {arguments.cluster.name} ({arguments.cluster.kubernetes_version})",

@@ -6,7 +6,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import JoinArguments
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.learn_phases import KeepRunningNode
 from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
@@ -47,17 +47,17 @@ def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
         coordinator.records.require_bootstrapped_cluster()
 
 
-def yields(running: OperationRecord, coordinator: Coordinator) -> bool:
+def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether a worker has had its time. It decides itself how long its join takes, and when that resumes."""
     return coordinator.hosts.is_worker_join(running) and coordinator.clock() - running.state.created > YIELDS_AFTER_S
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="join",
     arguments=JoinArguments,
     title=lambda arguments: f"Join {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,
-    yields=yields,
+    preemptible=preemptible,
 )

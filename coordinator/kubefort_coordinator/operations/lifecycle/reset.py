@@ -14,7 +14,7 @@ from kubefort_coordinator.clients.etcd.quorum import fault_tolerance_warning, qu
 from kubefort_coordinator.cluster import snapshots, vip
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import balanced
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.store import require_sqlite_store
 from kubefort_coordinator.operations.lifecycle.reset_phases import (
@@ -141,12 +141,12 @@ def _is_immediate(arguments: ResetArguments) -> bool:
     return arguments.force and arguments.drain is None
 
 
-def interrupts(arguments: ResetArguments, running: OperationRecord) -> bool:
+def preempts(arguments: ResetArguments, running: OperationRecord) -> bool:
     """Return whether the reset aborts a rollout. Any host can stall one, which must not prevent its removal."""
     return _is_immediate(arguments) and running.state.kind in ROLLOUTS
 
 
-def overtakes(own: OperationRecord, ahead: OperationRecord) -> bool:
+def skips_queue(own: OperationRecord, ahead: OperationRecord) -> bool:
     """Return whether the reset starts at once. It waits for a restore, which would bring back the deleted Node."""
     return _is_immediate(msgspec.convert(own.arguments, ResetArguments)) and ahead.state.kind != "etcd-restore"
 
@@ -155,7 +155,7 @@ def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, 
     return tuple(
         f"the reset aborts {each.state.id} ({each.state.title}); to finish that, run its command again afterwards"
         for each in coordinator.records.operations()
-        if each.state.status == "running" and interrupts(arguments, each)
+        if each.state.status == "running" and preempts(arguments, each)
     )
 
 
@@ -180,7 +180,7 @@ def title(arguments: ResetArguments) -> str:
     return f"{'Reset' if arguments.drain is None else 'Remove'} {arguments.host}"
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="reset",
     arguments=ResetArguments,
     title=title,
@@ -188,8 +188,8 @@ KIND = Kind(
     phases=phases,
     check=check,
     begin=begin,
-    interrupts=interrupts,
-    overtakes=overtakes,
+    preempts=preempts,
+    skips_queue=skips_queue,
     ended=ended,
     warnings=warnings,
 )

@@ -13,7 +13,7 @@ from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.clients.etcd.quorum import remove_blocker, without_quorum
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
-from kubefort_coordinator.cluster.host_health import OFFLINE_AFTER_S, not_converged
+from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.cluster.services.keys import mark_exposed
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches

@@ -12,7 +12,7 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine import journal
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.drain import CordonNode, DrainNode, UncordonNode
 from kubefort_coordinator.state.records import OperationRecord
@@ -27,8 +27,8 @@ def require_node(name: str, coordinator: Coordinator) -> None:
         raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to check its state")
 
 
-def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> Kind:
-    return Kind(
+def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> OperationType:
+    return OperationType(
         name=name,
         arguments=NodeArguments,
         title=lambda arguments: f"{name.capitalize()} {arguments.host}",

@@ -9,7 +9,7 @@ from kubefort.model.operation import LabelArguments
 from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.operations.node import drain
 from kubefort_coordinator.operations.node.label_phases import LabelNode
 
@@ -43,7 +43,7 @@ def title(arguments: LabelArguments) -> str:
     return f"Update node {arguments.host}: {' '.join([*labels, *taints, *(f'{name}-' for name in change.untaint)])}"
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="label",
     arguments=LabelArguments,
     title=title,

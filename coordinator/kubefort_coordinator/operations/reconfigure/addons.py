@@ -12,7 +12,7 @@ from kubefort_coordinator.cluster import stored_files
 from kubefort_coordinator.cluster.addons import charts, content, drift, preview
 from kubefort_coordinator.cluster.addons.prune import require_network_kept
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.addons import PruneAddons, RepairAddon, install_phases
 
@@ -94,7 +94,7 @@ def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase,
     return (*install_phases(installed), prune)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="addons",
     arguments=AddonArguments,
     title=lambda arguments: f"Change add-ons: {', '.join(arguments.install + arguments.remove) or 'settings'}",
@@ -105,11 +105,11 @@ KIND = Kind(
     details=_details,
 )
 
-REPAIR = Kind(
+REPAIR = OperationType(
     name=drift.REPAIR,
     arguments=AddonArguments,
     title=lambda arguments: f"Repair add-ons: {', '.join(arguments.install)}",
     hosts=lambda _: (),
     phases=lambda arguments, _: tuple(RepairAddon(addon=name) for name in arguments.install),
-    yields=lambda running, coordinator: True,
+    preemptible=lambda running, coordinator: True,
 )

@@ -14,12 +14,12 @@ from kubefort_coordinator.cluster import runtimes
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import run_modes, with_run_modes
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.convert_phases import Convert, RecordRunModes
 from kubefort_coordinator.operations.reconfigure.kube_proxy_phases import ConvertProxy
 from kubefort_coordinator.phases import change
-from kubefort_coordinator.phases.objects import ApplyAddons
+from kubefort_coordinator.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 
 SERVING = frozenset({"etcd", "kube-apiserver"})
@@ -57,7 +57,7 @@ def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
 def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     return (
         # An older DaemonSet lacks the affinity that keeps it off converted nodes.
-        *((ApplyAddons(),) if PROXY in arguments.components else ()),
+        *((ApplyCoreComponents(),) if PROXY in arguments.components else ()),
         *(phase for host in arguments.hosts for phase in _host_phases(arguments, coordinator, host)),
         *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.cluster_wide else ()),
     )
@@ -116,7 +116,7 @@ def title(arguments: ConvertArguments) -> str:
     return f"Convert {', '.join(arguments.components)} to {arguments.to}{where}"
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="convert",
     arguments=ConvertArguments,
     title=title,

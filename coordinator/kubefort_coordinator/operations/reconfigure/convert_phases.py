@@ -9,7 +9,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.model.cluster import RunMode
 
-from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase

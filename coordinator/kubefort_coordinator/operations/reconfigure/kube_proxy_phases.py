@@ -10,7 +10,7 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.operation import NodeChange
 
 from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch
-from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.operations.reconfigure.convert_phases import Convert
 from kubefort_coordinator.state.records import HostRecord

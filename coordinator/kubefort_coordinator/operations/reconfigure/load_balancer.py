@@ -18,7 +18,7 @@ from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import kind_for, kind_of, kind_on, require_image
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
     AddEndpointSANs,
@@ -29,7 +29,7 @@ from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
     WaitForKubeProxy,
     requested,
 )
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import HandOverVirtualIP
 from kubefort_coordinator.util.text import format_names
 
@@ -47,7 +47,7 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
         *((CheckEndpoint(arguments=arguments),) if arguments.to == "external" else ()),
         UseLoadBalancer(arguments=arguments),
         ApplyObjects(),
-        ApplyAddons(),
+        ApplyCoreComponents(),
         WaitForKubeProxy(),
         StopOldBalancers(),
     )
@@ -112,7 +112,7 @@ def warnings(_: LoadBalancerArguments, coordinator: Coordinator) -> tuple[str, .
     return (f"{format_names(away)}: {why}",) if away else ()
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="load-balancer",
     arguments=LoadBalancerArguments,
     title=lambda arguments: f"Change the load balancer from {arguments.previous} to {arguments.to}",

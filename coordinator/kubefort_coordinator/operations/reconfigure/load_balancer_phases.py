@@ -19,7 +19,7 @@ from kubefort.system import tls
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
-from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import kind_of
 from kubefort_coordinator.desired.render import node_of, with_run_modes

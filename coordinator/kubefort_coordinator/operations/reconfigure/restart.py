@@ -13,7 +13,7 @@ from kubefort.model.operation import RestartArguments
 from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure.convert import SERVING
 from kubefort_coordinator.phases.restart import Restart, now
@@ -73,7 +73,7 @@ def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
         )
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="restart",
     arguments=RestartArguments,
     title=lambda arguments: f"Restart {arguments.component} on {', '.join(arguments.hosts)}",

@@ -20,7 +20,7 @@ from kubefort_coordinator.cluster import runtimes, stored_files
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import cluster_of, with_fields, with_run_modes, with_settings
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.node import labels
 from kubefort_coordinator.operations.node.label_phases import LabelNode
@@ -30,13 +30,13 @@ from kubefort_coordinator.operations.reconfigure.settings_phases import (
     AddCertSANs,
     Reconfigure,
     RecordSettings,
-    RemoveAddons,
+    RemoveCoreComponents,
     RestartWithSettings,
     WriteFiles,
     restarted_by,
 )
 from kubefort_coordinator.phases import change
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.util.text import format_names
 
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
@@ -63,10 +63,10 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
         *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
         *(phase for host in rolled for phase in _restarts(arguments, coordinator, host)),
         *((WriteFiles(hosts=tuple(at_once), fields=arguments.fields),) if at_once else ()),
-        *((RemoveAddons(fields=arguments.fields),) if arguments.fields.keys() & {"kube_proxy", "dns"} else ()),
+        *((RemoveCoreComponents(fields=arguments.fields),) if arguments.fields.keys() & {"kube_proxy", "dns"} else ()),
         *((record,) if recorded else ()),
         *(() if only_files else (ApplyObjects(),)),  # no object describes the files
-        *((ApplyAddons(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
+        *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
     )
 
 
@@ -193,7 +193,7 @@ def title(arguments: ConfigureArguments) -> str:
     return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="configure",
     arguments=ConfigureArguments,
     title=title,

@@ -8,10 +8,11 @@ from typing import ClassVar
 
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import provided
+from kubefort.model import host_files
 from kubefort.model.cluster import ROLLED_OUT, Cluster, ComponentSettings, HostKubelet, RunMode
 
-from kubefort_coordinator.cluster import host_health, stored_files
+from kubefort_coordinator.cluster import stored_files
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import cluster_of, with_fields, with_settings
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -89,7 +90,7 @@ def restarted_by(old: Cluster, new: Cluster) -> set[str]:
     """Return the components that must restart on a host whose settings change from `old` to `new`."""
     names = {name for name in (*old.components, *new.components) if old.component(name) != new.component(name)}
     names.update(name for each, some in ROLLED_OUT.items() if getattr(old, each) != getattr(new, each) for name in some)
-    return names.union(*(provided.users(each, file) for each in (old, new) for file in {*old.files} ^ {*new.files}))
+    return names.union(*(host_files.users(each, file) for each in (old, new) for file in {*old.files} ^ {*new.files}))
 
 
 @dataclass(frozen=True)
@@ -174,7 +175,7 @@ class WriteFiles(Phase):
 
 
 @dataclass(frozen=True)
-class RemoveAddons(Phase):
+class RemoveCoreComponents(Phase):
     """Delete the add-ons that `fields` turn off. Run before they are recorded: afterwards an add-on is the operator's.
 
     The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that a listed

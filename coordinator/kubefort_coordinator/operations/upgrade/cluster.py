@@ -17,7 +17,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import run_modes, version_of
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.lifecycle.bootstrap import NEEDED
 from kubefort_coordinator.operations.upgrade import plan as rollout
@@ -40,7 +40,7 @@ from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes, ha
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
 from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.hosts import PreflightMembers
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
 from kubefort_coordinator.phases.snapshots import replication_phases
 from kubefort_coordinator.state.records import OperationRecord
@@ -73,7 +73,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         ),
         CommitVersion(version=version),
         ApplyObjects(),
-        ApplyAddons(),
+        ApplyCoreComponents(),
         *(
             phase
             for batch, gate in zip(plan.workers, gates, strict=True)
@@ -208,9 +208,9 @@ def withdraw(coordinator: Coordinator) -> None:
         coordinator.publisher.update_host(host.name, version=version, node_upgrade=None)
 
 
-def interrupts(arguments: UpgradeArguments, running: OperationRecord) -> bool:
+def preempts(arguments: UpgradeArguments, running: OperationRecord) -> bool:
     """Return whether this is a rollback and `running` is an upgrade."""
-    return arguments.rollback and running.state.kind == KIND.name and not running.arguments.get("rollback")
+    return arguments.rollback and running.state.kind == OPERATION_TYPE.name and not running.arguments.get("rollback")
 
 
 def ended(coordinator: Coordinator) -> None:
@@ -222,7 +222,7 @@ def ended(coordinator: Coordinator) -> None:
                 leave_upgrade(coordinator, name)
 
 
-KIND: Kind = Kind(
+OPERATION_TYPE: OperationType = OperationType(
     name="upgrade",
     arguments=UpgradeArguments,
     title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
@@ -233,7 +233,7 @@ KIND: Kind = Kind(
     begin=begin,
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     withdraw=withdraw,
-    interrupts=interrupts,
+    preempts=preempts,
     ended=ended,
     warnings=warnings,
     live_warnings=live_warnings,

@@ -14,8 +14,9 @@ from kubefort.model.versions import parse, rules
 from kubefort_coordinator.clients.kubernetes.install import install
 from kubefort_coordinator.clients.kubernetes.objects.rbac import rbac
 from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
-from kubefort_coordinator.cluster import health_gates, host_health, snapshots, unchecked
-from kubefort_coordinator.cluster.slices import in_slices
+from kubefort_coordinator.cluster import snapshots, unchecked
+from kubefort_coordinator.cluster.batched_updates import in_batches
+from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, wait_for_all
@@ -85,7 +86,7 @@ class DistributeArtifacts(Phase):
         hosts = self.hosts(coordinator)
         changes = {host.name: self.record_changes(coordinator, host) for host in hosts}
         workers = [host.name for host in hosts if host.role != CONTROL_PLANE and changes[host.name]]
-        await in_slices(coordinator, workers, lambda name: coordinator.publisher.update_host(name, **changes[name]))
+        await in_batches(coordinator, workers, lambda name: coordinator.publisher.update_host(name, **changes[name]))
         offline = unchecked.offline_workers(coordinator, hosts)
         hosts = [host for host in hosts if host.name not in offline]
         waits: list[str] = []
@@ -199,7 +200,7 @@ class CompleteUpgrade(Phase):
                 coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
                 version = coordinator.records.require_cluster().cluster.kubernetes_version
                 coordinator.events.record("", "Upgraded", f"the cluster now runs {version}")
-        await in_slices(coordinator, left_in_upgrade(coordinator), partial(leave_upgrade, coordinator))
+        await in_batches(coordinator, left_in_upgrade(coordinator), partial(leave_upgrade, coordinator))
         return DONE
 
 

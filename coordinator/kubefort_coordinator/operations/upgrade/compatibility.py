@@ -9,7 +9,8 @@ from kubefort.errors import KubefortError
 from kubefort.model.versions import Version, parse
 
 from kubefort_coordinator.clients.kubernetes import apis, metrics
-from kubefort_coordinator.cluster import host_health, preflight
+from kubefort_coordinator.cluster import preflight
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util.fan_out import fan_out
 from kubefort_coordinator.util.text import first_lines, format_names

@@ -9,12 +9,12 @@ from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.cluster import runtimes
-from kubefort_coordinator.cluster.host_health import healthy
+from kubefort_coordinator.cluster.health.host_health import healthy
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import run_modes
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure import restart
 from kubefort_coordinator.operations.upgrade import plan as rollout
@@ -170,7 +170,7 @@ def title(arguments: ComponentUpgradeArguments) -> str:
     return f"Upgrade {arguments.component} to {source}{arguments.version}"
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="upgrade-component",
     arguments=ComponentUpgradeArguments,
     title=title,

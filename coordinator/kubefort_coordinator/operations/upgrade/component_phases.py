@@ -9,8 +9,9 @@ from kubefort.errors import KubefortError
 from kubefort.model.operation import DrainSettings
 from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 
-from kubefort_coordinator.cluster import cordon, health_gates, host_health, runtimes
-from kubefort_coordinator.cluster.host_health import stable
+from kubefort_coordinator.cluster import cordon, runtimes
+from kubefort_coordinator.cluster.health import health_gates, host_health
+from kubefort_coordinator.cluster.health.host_health import stable
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import running_version

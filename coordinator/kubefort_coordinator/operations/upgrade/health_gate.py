@@ -12,7 +12,8 @@ from kubefort.model import windows
 from kubefort.model.operation import GateSettings
 
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
-from kubefort_coordinator.cluster import cordon, health_gates
+from kubefort_coordinator.cluster import cordon
+from kubefort_coordinator.cluster.health import health_gates
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait
 from kubefort_coordinator.state.records import HealthBaseline

@@ -14,7 +14,7 @@ from kubefort.model.versions import parse
 from kubefort_coordinator.cluster import runtimes
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
-from kubefort_coordinator.operations.upgrade.cluster import KIND, check_bundle
+from kubefort_coordinator.operations.upgrade.cluster import OPERATION_TYPE, check_bundle
 
 
 def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished: str = "") -> list[str]:
@@ -45,7 +45,7 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator) -> Steps:
         coordinator.bundles.restore_tool(before.version)  # each upgrade starts with a verified etcd snapshot
         check_bundle(upgrade, coordinator, before.version)
         runtimes.require_for_upgrade(coordinator, upgrade.version, arguments.ignored_checks)
-    return Steps(tuple((KIND.name, upgrade) for upgrade in upgrades))
+    return Steps(tuple((OPERATION_TYPE.name, upgrade) for upgrade in upgrades))
 
 
 PLANNER = Planner("multi-minor-upgrade", UpgradeArguments, plan)

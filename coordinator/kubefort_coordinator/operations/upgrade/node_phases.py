@@ -15,7 +15,8 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
-from kubefort_coordinator.cluster import cordon, etcd_members, host_health, preflight, unchecked
+from kubefort_coordinator.cluster import cordon, etcd_members, preflight, unchecked
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import labelled_node_of, version_of
 from kubefort_coordinator.desired.version_overrides import etcd_revert_blocker, etcd_version

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.upgrade import plan as rollout
 from kubefort_coordinator.operations.upgrade.cluster_phases import CheckCluster
@@ -140,7 +140,7 @@ def title(arguments: RebootArguments) -> str:
     return f"{'Update and reboot' if arguments.update else 'Reboot'} {hosts}{' if required' * arguments.if_required}"
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="reboot",
     arguments=RebootArguments,
     title=title,

@@ -22,7 +22,8 @@ from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster import cordon, etcd_members, host_health
+from kubefort_coordinator.cluster import cordon, etcd_members
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently

@@ -24,7 +24,7 @@ from kubefort_coordinator.operations.upgrade import plan as rollout
 from kubefort_coordinator.operations.upgrade.cluster_phases import CommitVersion, CompleteUpgrade
 from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.rollback_phases import DistributePreviousArtifacts, RollBackNodes
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.state.records import HostRecord, UpgradeRecord
 
@@ -42,7 +42,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     ]
     return (
         DistributePreviousArtifacts(version=version),
-        *((CommitVersion(version=version), ApplyObjects(), ApplyAddons()) if plan.adopted else ()),
+        *((CommitVersion(version=version), ApplyObjects(), ApplyCoreComponents()) if plan.adopted else ()),
         # Gate after each batch, not before it, because the first host may be the unhealthy one.
         *(phase for step in steps for phase in (*step, HealthGate(settings=arguments.gate))),
         CompleteUpgrade(),

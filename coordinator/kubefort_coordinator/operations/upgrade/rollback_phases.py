@@ -12,7 +12,8 @@ from typing import ClassVar
 
 from kubefort.model.operation import DrainSettings
 
-from kubefort_coordinator.cluster import cordon, etcd_members, host_health
+from kubefort_coordinator.cluster import cordon, etcd_members
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import Outcome, Phase, wait_concurrently
 from kubefort_coordinator.operations.upgrade.cluster_phases import DistributeArtifacts, plan_of

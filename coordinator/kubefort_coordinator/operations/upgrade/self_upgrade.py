@@ -16,7 +16,7 @@ from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.store import alone
 from kubefort_coordinator.operations.ha.store_phases import LeaveEtcd
@@ -85,7 +85,7 @@ def ended(coordinator: Coordinator) -> None:
         coordinator.publisher.update_host(host.name, self_upgrade_error="")
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="self-upgrade",
     arguments=SelfUpgradeArguments,
     title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",

@@ -12,7 +12,8 @@ from kubefort.model.spec import SelfUpgradeSpec
 
 from kubefort_coordinator.artifacts.packages import for_host
 from kubefort_coordinator.clients.etcd.quorum import stop_blocker
-from kubefort_coordinator.cluster import etcd_repair, host_health
+from kubefort_coordinator.cluster import etcd_repair
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, wait_for_all

@@ -14,8 +14,9 @@ from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, SmokeTestSpec
 
-from kubefort_coordinator.cluster import health_gates, host_health, unchecked
-from kubefort_coordinator.cluster.slices import in_slices
+from kubefort_coordinator.cluster import unchecked
+from kubefort_coordinator.cluster.batched_updates import in_batches
+from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import artifacts_for
@@ -65,7 +66,7 @@ class TryArtifacts(Phase):
         turns = [[host] for host in hosts if self.component and host.role == CONTROL_PLANE]
         for group in (*turns, [host for host in hosts if [host] not in turns]):
             due = [host.name for host in group if host.smoke_test is None]
-            await in_slices(coordinator, due, partial(self._request, coordinator, secrets.token_hex(8)))
+            await in_batches(coordinator, due, partial(self._request, coordinator, secrets.token_hex(8)))
             waits = [host_health.not_converged(coordinator, host.name) for host in group if host.name not in offline]
             require_usable(coordinator, self.version, (host.name for host in group))
             if any(waits):

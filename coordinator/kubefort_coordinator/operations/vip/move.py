@@ -9,7 +9,7 @@ from kubefort.model.operation import VipMoveArguments
 from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.vip.phases import MoveVirtualIP
 
@@ -39,7 +39,7 @@ def require_virtual_ip(coordinator: Coordinator) -> None:
         raise Refused("the cluster has no virtual IP", "create the cluster with `kfctl init --vip ADDRESS` to get one")
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="vip-move",
     arguments=VipMoveArguments,
     title=lambda arguments: f"Move the virtual IP to {arguments.host or 'the next host'}",

@@ -11,7 +11,7 @@ from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
 
 from kubefort_coordinator.cluster import vip
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kubefort.model.operation import VipRotateKeyArguments
 
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.force_sync import require_current_keys
 from kubefort_coordinator.operations.vip.move import require_virtual_ip
@@ -28,7 +28,7 @@ def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
         require_virtual_ip(coordinator)
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="vip-rotate-key",
     arguments=VipRotateKeyArguments,
     title=lambda arguments: "Rotate the VRRP authentication key",

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import Kind
+from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.phases.objects import ApplyAddons
+from kubefort_coordinator.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.util.text import format_names
 
 
@@ -45,7 +45,7 @@ class UpdateServices(Phase):
 def phases(_: ServicePoolArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """In IPVS mode, kube-proxy has strictARP while there is a pool. Its DaemonSet must be rolled out for that."""
     ipvs = proxy_mode(coordinator.records.require_cluster().cluster) == "ipvs"
-    return (*((ApplyAddons(),) if ipvs else ()), UpdateServices())
+    return (*((ApplyCoreComponents(),) if ipvs else ()), UpdateServices())
 
 
 def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
@@ -69,7 +69,7 @@ def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple
     return (f"these Services lose their addresses and open connections: {format_names(lost)}",) if lost else ()
 
 
-KIND = Kind(
+OPERATION_TYPE = OperationType(
     name="service-pool",
     arguments=ServicePoolArguments,
     title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",

@@ -20,7 +20,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_agent import runmodes
 from kubefort_agent.host.loglines import Lines
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 
 from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import LONG, World

@@ -12,7 +12,7 @@ from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.service.agent import Agent
 from kubefort_agent.service.identity import RENEW_BELOW, lifetime_remaining
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.operations.lifecycle.reset_phases import DeleteHost
 
 from tests.support.coordinator.agent import NOTHING, no_checks

@@ -17,7 +17,7 @@ from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 
 from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.world import Host, World

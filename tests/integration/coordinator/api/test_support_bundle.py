@@ -24,7 +24,7 @@ from kubefort.model.status import Condition, Event, KubeletFiles, Pending
 from kubefort.pki.identity import Identity
 from kubefort.system import files
 from kubefort_agent.service import support as collector
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.state.records import OperationRecord
 
 from tests.support import planted

@@ -20,7 +20,7 @@ from kubefort.model.operation import DrainSettings, NodeArguments, OperationStat
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.cluster.health import hosts
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.operations.lifecycle import addon_phases
 

@@ -16,7 +16,8 @@ from kubefort.model.operation import (
 )
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.api import control
-from kubefort_coordinator.cluster import host_health, vip
+from kubefort_coordinator.cluster import vip
+from kubefort_coordinator.cluster.health import host_health
 
 from tests.support.coordinator.running import CONTROL_PLANES, Running, events
 from tests.support.coordinator.world import LONG

@@ -21,7 +21,7 @@ from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
 from kubefort_coordinator.operations.lifecycle.reset_phases import ResetHost
-from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state import retention
 from kubefort_coordinator.state.records import OperationRecord, OperatorRecord, SnapshotRecord
 from kubefort_coordinator.util import encryption
@@ -186,7 +186,7 @@ async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
 
 
 async def test_a_reset_does_not_delete_the_only_copy_of_a_snapshot(running: Running, coordinator: Coordinator) -> None:
-    record, check = await save(running, "a"), KINDS["reset"].check
+    record, check = await save(running, "a"), OPERATION_TYPES["reset"].check
     for name in ("cp-1", "cp-2"):
         coordinator.publisher.update_host(name, snapshots=())
     check(ResetArguments("cp-3"), coordinator)
@@ -216,7 +216,7 @@ async def test_the_snapshot_of_an_unfinished_restore_is_kept(running: Running, c
     for _ in range(3):
         await snapshots.create(coordinator)
     assert snapshots.path(coordinator, record).exists()
-    delete = KINDS["etcd-snapshot-delete"]
+    delete = OPERATION_TYPES["etcd-snapshot-delete"]
     with pytest.raises(Refused):
         delete.check(delete.arguments(record.name), coordinator)
     with pytest.raises(InvalidInput):
@@ -237,7 +237,7 @@ async def test_a_missing_snapshot_key_is_created_at_start_unless_snapshots_need_
 
 
 def asks_for_backup(coordinator: Coordinator) -> bool:
-    overview = Control(coordinator, Runner(coordinator, KINDS, interruption)).overview()
+    overview = Control(coordinator, Runner(coordinator, OPERATION_TYPES, interruption)).overview()
     return any(each.command.startswith("kfctl coordinator backup") for each in findings(overview))
 
 

@@ -14,7 +14,7 @@ from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.control import Control
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon.backup import take_over
 from kubefort_coordinator.main import restore_backup, write_backup

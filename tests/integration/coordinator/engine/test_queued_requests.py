@@ -19,7 +19,7 @@ from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import ApplyArguments, GateSettings, OperationState, Plan, UpgradeArguments
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.engine import queue
 from kubefort_coordinator.operations.upgrade import node_phases
 

@@ -10,8 +10,8 @@ import pytest
 from kubefort.model.operation import OperationState
 from kubefort.model.status import Facts
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.api.permissions import OPERATOR_KINDS, role_for_operation, role_for_request
-from kubefort_coordinator.operations.registry import KINDS, PLANNERS
+from kubefort_coordinator.api.permissions import OPERATOR_TYPES, role_for_operation, role_for_request
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
 from kubefort_coordinator.state.records import HostRecord, OperationRecord, Records, Settings, TokenRecord
 from kubefort_coordinator.state.store.sqlite import SqliteStore
 
@@ -45,7 +45,7 @@ def records(tmp_path_factory: pytest.TempPathFactory) -> Any:
         *((kind, {"host": host}, "admin") for kind in ("reset", "join") for host in ("cp", "trusted", "coordinator")),
         ("label", {"host": "w", "change": {"labels": {TRUSTED: "true"}}}, "admin"),
         ("label", {"host": "w", "change": {"labels": {"node-role.kubernetes.io/control-plane": ""}}}, "admin"),
-        *((kind, {"gate": {"command": ["sh"]}}, "admin") for kind in OPERATOR_KINDS),
+        *((kind, {"gate": {"command": ["sh"]}}, "admin") for kind in OPERATOR_TYPES),
         ("reset", {"host": "w", "successor": "new"}, "admin"),  # only an admin can create its token
         ("upgrade", {"aNewArgument": 1}, "admin"),
         ("upgrade-component", {"component": "containerd"}, "admin"),
@@ -67,8 +67,8 @@ def test_role_for_operation(records: Records, kind: str, arguments: dict[str, An
 
 
 def test_table_names_only_existing_kinds_and_arguments() -> None:
-    for name, allowed in OPERATOR_KINDS.items():
-        arguments = (KINDS.get(name) or PLANNERS[name]).arguments
+    for name, allowed in OPERATOR_TYPES.items():
+        arguments = (OPERATION_TYPES.get(name) or PLANNERS[name]).arguments
         assert {*allowed.split()} <= {each.encode_name for each in msgspec.structs.fields(arguments)}
 
 

@@ -15,7 +15,8 @@ from kubefort.model.operation import VipMoveArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
-from kubefort_coordinator.cluster import etcd_repair, host_health
+from kubefort_coordinator.cluster import etcd_repair
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcdMember
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages

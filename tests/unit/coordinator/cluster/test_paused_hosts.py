@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.cluster import vip
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.controllers import scheduler
 
 from tests.support.coordinator.simulated_hosts import Fleet

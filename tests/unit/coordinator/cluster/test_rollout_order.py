@@ -19,7 +19,7 @@ from kubefort.model.operation import (
     UpgradeArguments,
 )
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
-from kubefort_coordinator.operations.registry import KINDS
+from kubefort_coordinator.operations.registry import OPERATION_TYPES
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
@@ -68,7 +68,9 @@ def test_hosts_that_joined_later_go_last() -> None:
 async def test_every_rollout_visits_the_vip_holder_last(
     fleet: Fleet, kind: str, arguments: Document, workers: tuple[str, ...]
 ) -> None:
-    phases = KINDS[kind].phases(KINDS[kind].resolve(arguments, fleet.coordinator), fleet.coordinator)
+    phases = OPERATION_TYPES[kind].phases(
+        OPERATION_TYPES[kind].resolve(arguments, fleet.coordinator), fleet.coordinator
+    )
     assert tuple(dict.fromkeys(phase.host for phase in phases if phase.host)) == (*HOLDER_LAST, *workers)
 
 
@@ -81,11 +83,14 @@ async def test_a_repeated_request_attaches_after_the_vip_has_moved(fleet: Fleet)
 
 async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet) -> None:
     fleet.coordinator.publisher.update_host("cp1", settings=SCHEDULER)
-    assert KINDS["configure"].resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (*HOSTS, "w1")
+    assert OPERATION_TYPES["configure"].resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (
+        *HOSTS,
+        "w1",
+    )
 
 
 async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet) -> None:
-    resolved = KINDS["convert"].resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
+    resolved = OPERATION_TYPES["convert"].resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
     assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", HOLDER_LAST, cluster_wide=True)
 
 
@@ -97,7 +102,7 @@ async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) ->
 
 
 async def test_an_upgrade_expands_patterns_and_skips_unreachable_workers(fleet: Fleet) -> None:
-    coordinator, resolve = fleet.coordinator, KINDS["upgrade"].resolve
+    coordinator, resolve = fleet.coordinator, OPERATION_TYPES["upgrade"].resolve
     for name in ("a-1", "a-2", "b-1", "b-2", "away"):
         coordinator.records.put_host(msgspec.structs.replace(coordinator.records.require_host("w1"), name=name))
         if name != "away":

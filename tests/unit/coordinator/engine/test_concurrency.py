@@ -9,7 +9,7 @@ import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, TABLE
 from kubefort_coordinator.engine.phase import Wait
-from kubefort_coordinator.operations.registry import GROUPS, KINDS, interruption
+from kubefort_coordinator.operations.registry import GROUPS, OPERATION_TYPES, interruption
 
 from tests.support.coordinator.runner import Arguments, Bench
 from tests.support.paths import REPOSITORY
@@ -57,4 +57,4 @@ def test_documentation_has_the_same_table_and_lists_every_kind() -> None:
     assert {group: re.findall(r"`([a-z-]+)`", words) for group, words in explained.items()} == {
         group: [kind.name for kind in kinds] for group, kinds in GROUPS.items()
     }
-    assert {kind.name for kinds in GROUPS.values() for kind in kinds} == KINDS.keys()
+    assert {kind.name for kinds in GROUPS.values() for kind in kinds} == OPERATION_TYPES.keys()

@@ -17,7 +17,7 @@ from kubefort.config import kubectl
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.firewall.rules import Rules
-from kubefort.model import document, provided
+from kubefort.model import document, host_files
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import HostOverview, Overview
@@ -130,7 +130,7 @@ async def test_pod_network_manifests_are_relative_to_cluster_yaml(
     )
     await init(dataclasses.replace(options, cluster_file=directory / "cluster.yaml"), 30, "text")
     (reference,) = bootstrap_request(fake).cluster.pod_network_manifests
-    assert provided.is_stored(reference)
+    assert host_files.is_stored(reference)
 
 
 async def test_init_on_a_finished_cluster_changes_nothing(

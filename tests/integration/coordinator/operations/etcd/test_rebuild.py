@@ -24,7 +24,7 @@ from kubefort_coordinator.cluster.etcd_members import peer_url
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import KINDS, interruption
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.support.coordinator.fakes import FakeKubernetes
@@ -124,7 +124,7 @@ class Hosts:
         api.coordinators.append(self.coordinator)
         self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
         self.agents = {name: Agent(self.coordinator, name, directory) for name in NAMES}
-        self.runner = Runner(self.coordinator, KINDS, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
         work = (self.runner.run(), scheduler.run(self.coordinator, self.runner, 0.3))
         self.tasks = [asyncio.create_task(each) for each in (*work, *(a.obey() for a in self.agents.values()))]
 

@@ -22,7 +22,7 @@ from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.cluster.addons import charts, drift
-from kubefort_coordinator.operations.reconfigure.settings_phases import RemoveAddons
+from kubefort_coordinator.operations.reconfigure.settings_phases import RemoveCoreComponents
 from kubefort_coordinator.phases import addons as phases
 from kubefort_coordinator.state.records.addons import AddonRecord, Release
 from msgspec.structs import replace
@@ -343,7 +343,7 @@ async def test_turning_off_kube_proxy_keeps_what_an_addon_has_taken_over(site: S
     await site.server.client.apply(
         daemon_set("/tmp") | {"metadata": {"name": "kube-proxy", "namespace": "kube-system"}}
     )
-    await RemoveAddons(fields={"kube_proxy": {"mode": "none"}}).run(site.coordinator)
+    await RemoveCoreComponents(fields={"kube_proxy": {"mode": "none"}}).run(site.coordinator)
     assert await site.server.client.get("ConfigMap", "kube-proxy", "kube-system")
     assert await site.server.client.get("DaemonSet", "kube-proxy", "kube-system", "apps/v1") is None
 

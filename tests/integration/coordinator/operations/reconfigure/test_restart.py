@@ -7,7 +7,7 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.model.operation import RestartArguments
-from kubefort_coordinator.cluster.host_health import not_converged
+from kubefort_coordinator.cluster.health.host_health import not_converged
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import CONTROL_PLANES, Running

@@ -18,7 +18,7 @@ from tests.support.coordinator.world import LONG, World
 @pytest.fixture
 async def running(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     """Start a coordinator and add the bundles of the old and the new version."""
-    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.SETTLED_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.cluster.health.host_health.SETTLED_S", 0.0)
     monkeypatch.setattr(node_phases, "POLL_INTERVAL_S", 0.02)
     world, fakes = World(directory), Fakes()
     world.patch = fakes.install

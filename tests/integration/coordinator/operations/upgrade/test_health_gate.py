@@ -10,7 +10,7 @@ import pytest
 from kubefort.model.operation import GateSettings
 from kubefort.model.status import Check
 from kubefort_coordinator.clients.etcd.client import MemberStatus
-from kubefort_coordinator.cluster import host_health
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.controllers import kube_proxy_gc
 from kubefort_coordinator.operations.upgrade.cluster import live_warnings
 

@@ -25,8 +25,8 @@ from kubefort_coordinator.desired.service_addresses import key_names
 from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.apply import planner
-from kubefort_coordinator.operations.registry import KINDS, interruption
-from kubefort_coordinator.phases.objects import ApplyAddons
+from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.state.records import Cordon
 from msgspec.structs import replace
 
@@ -43,7 +43,7 @@ def run_pass(coordinator: Coordinator, later: float = 0.0) -> None:
 
 
 def overview(coordinator: Coordinator) -> Overview:
-    return Control(coordinator, Runner(coordinator, KINDS, interruption)).overview()
+    return Control(coordinator, Runner(coordinator, OPERATION_TYPES, interruption)).overview()
 
 
 @pytest.fixture
@@ -228,8 +228,8 @@ def test_pool_rolls_out_kube_proxy_only_in_ipvs_mode(coordinator: Coordinator) -
     for mode in ("iptables", "ipvs"):
         cluster = coordinator.records.require_cluster().cluster
         coordinator.publisher.update_cluster(cluster=replace(cluster, kube_proxy={"mode": mode}))
-        phases = KINDS["service-pool"].phases(ServicePoolArguments(), coordinator)
-        assert any(isinstance(each, ApplyAddons) for each in phases) == (mode == "ipvs")
+        phases = OPERATION_TYPES["service-pool"].phases(ServicePoolArguments(), coordinator)
+        assert any(isinstance(each, ApplyCoreComponents) for each in phases) == (mode == "ipvs")
 
 
 def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Coordinator) -> None:
@@ -267,7 +267,7 @@ async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinato
     run_pass(coordinator)
     assert keys.rotation_due(coordinator, 1000.0)
     steps = []
-    for phase in KINDS["vip-rotate-key"].phases(VipRotateKeyArguments(), coordinator):
+    for phase in OPERATION_TYPES["vip-rotate-key"].phases(VipRotateKeyArguments(), coordinator):
         for name in candidates(coordinator, WEB):
             assert await phase.run(coordinator) != DONE
             spec = coordinator.publisher.spec(name)
@@ -302,6 +302,6 @@ def test_apply_changes_and_removes_the_pool(coordinator: Coordinator) -> None:
     assert plan(coordinator, "") == []
     assert plan(coordinator, "serviceLoadBalancer: null") == [ServicePoolArguments()]
     assert plan(coordinator, "serviceLoadBalancer: {addresses: [192.0.2.203]}") == [smaller]
-    assert WEB in KINDS["service-pool"].warnings(smaller, coordinator)[0]
+    assert WEB in OPERATION_TYPES["service-pool"].warnings(smaller, coordinator)[0]
     with pytest.raises(InvalidInput):
         plan(coordinator, f"serviceLoadBalancer: {{addresses: [{NODES['w2']}]}}")

@@ -20,14 +20,14 @@ from kubefort.pki import identity
 from kubefort.system import files
 from kubefort_coordinator.desired.render import render
 from kubefort_coordinator.engine.phase import DONE, Phase
-from kubefort_coordinator.operations.reconfigure.load_balancer import KIND
+from kubefort_coordinator.operations.reconfigure.load_balancer import OPERATION_TYPE
 from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
     CheckEndpoint,
     StartBalancers,
     StopOldBalancers,
     requested,
 )
-from kubefort_coordinator.phases.objects import ApplyAddons, ApplyObjects
+from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
@@ -134,11 +134,17 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
     def phases(was: LoadBalancer, to: LoadBalancer) -> list[tuple[str, ...]]:
         return [
             (phase.name, phase.kind, *phase.hosts) if isinstance(phase, StartBalancers) else (phase.name, phase.host)
-            for phase in KIND.phases(LoadBalancerArguments(to, was), fleet.coordinator)
+            for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was), fleet.coordinator)
         ]
 
     first = ("add-endpoint-sans", "")
-    names = ("use-load-balancer", ApplyObjects.name, ApplyAddons.name, "wait-for-kube-proxy", "stop-old-balancers")
+    names = (
+        "use-load-balancer",
+        ApplyObjects.name,
+        ApplyCoreComponents.name,
+        "wait-for-kube-proxy",
+        "stop-old-balancers",
+    )
     after = [(name, "") for name in names]
     assert phases("none", "haproxy") == [first, ("start-balancers", "haproxy", *HOSTS), *after]
     assert phases("none", "local") == [first, ("start-balancers", "haproxy", "w1"), *after]
@@ -166,9 +172,9 @@ async def test_an_external_endpoint_must_lead_to_this_cluster(fleet: Fleet, tmp_
 
 async def test_a_disconnected_host_is_named_before_the_change(fleet: Fleet) -> None:
     arguments = LoadBalancerArguments("none", "haproxy")
-    assert KIND.warnings(arguments, fleet.coordinator) == ()
+    assert OPERATION_TYPE.warnings(arguments, fleet.coordinator) == ()
     fleet.coordinator.sessions.disconnected("w1")
-    assert KIND.warnings(arguments, fleet.coordinator)[0].startswith("w1")
+    assert OPERATION_TYPE.warnings(arguments, fleet.coordinator)[0].startswith("w1")
 
 
 async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> None:
@@ -180,7 +186,7 @@ async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> No
 
     change(fleet, load_balancer="haproxy")
     arguments = LoadBalancerArguments("local", "haproxy", run_mode="docker")
-    KIND.begin(arguments, coordinator)
+    OPERATION_TYPE.begin(arguments, coordinator)
     await until_done(fleet, StartBalancers(kind="haproxy", arguments=arguments, hosts=("w1",)))
     both = [*["static-pod"] * 3, "docker"]
     assert modes() == both
@@ -207,10 +213,10 @@ async def until_done(fleet: Fleet, phase: Phase) -> None:
 
 async def test_invalid_changes_are_refused(fleet: Fleet) -> None:
     with pytest.raises(InvalidInput, match="endpoint"):
-        KIND.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
+        OPERATION_TYPE.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
     with pytest.raises(Refused, match=r"none.*nginx"):
-        KIND.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
+        OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
     with pytest.raises(Refused, match="no haproxy image") as caught:
-        KIND.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
+        OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
     assert "kfctl bundle create v1.36.2 --image docker.io/library/haproxy:" in caught.value.hint
-    KIND.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)
+    OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)

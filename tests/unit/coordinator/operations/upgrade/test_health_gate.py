@@ -10,7 +10,7 @@ import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.operation import GateSettings
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
-from kubefort_coordinator.cluster import health_gates
+from kubefort_coordinator.cluster.health import health_gates
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Wait
 from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.state.records import HealthBaseline

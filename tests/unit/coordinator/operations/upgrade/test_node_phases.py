@@ -11,7 +11,7 @@ from kubefort.model.bundle import Manifest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
 from kubefort_coordinator.cluster import etcd_members as membership
-from kubefort_coordinator.cluster.host_health import not_converged, stable
+from kubefort_coordinator.cluster.health.host_health import not_converged, stable
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
@@ -60,7 +60,7 @@ async def test_minimum_healthy_time_ignores_clock_changes(fleet: Fleet, monkeypa
     async def healthy(*_: object) -> str:
         return ""
 
-    monkeypatch.setattr("kubefort_coordinator.cluster.host_health.node", healthy)
+    monkeypatch.setattr("kubefort_coordinator.cluster.health.host_health.node", healthy)
     for change in (0, 3600, -7200):
         fleet.now += change
         assert await stable(fleet.coordinator, "w1", NEW) == "w1 to stay healthy"

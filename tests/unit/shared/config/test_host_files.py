@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.config import loader, provided
+from kubefort.config import host_files, loader
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, HostFile, Registry, Volume
-from kubefort.model.provided import files_for, users
+from kubefort.model.host_files import files_for, users
 
 
 def errors(**settings: Any) -> list[str]:
@@ -55,7 +55,7 @@ def test_error_names_the_setting_but_no_password(settings: dict[str, Any], path:
 def test_files_are_read_relative_to_the_directory_and_references_are_skipped(tmp_path: Path) -> None:
     (tmp_path / "policy").write_bytes(b"\xff")
     files = (HostFile("/etc/a", "policy"), HostFile("/etc/b", "stored:" + "0" * 32))
-    assert provided.read(Cluster("v1.34.3", files=files), tmp_path) == {"policy": b"\xff"}
+    assert host_files.read(Cluster("v1.34.3", files=files), tmp_path) == {"policy": b"\xff"}
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_files_are_read_relative_to_the_directory_and_references_are_skipped(tmp
 def test_unusable_file_is_refused(tmp_path: Path, registry: Registry) -> None:
     (tmp_path / "blank").write_text("\n")
     with pytest.raises(InvalidInput):
-        provided.read(Cluster("v1.34.3", registries={"a.example": registry}), tmp_path)
+        host_files.read(Cluster("v1.34.3", registries={"a.example": registry}), tmp_path)
 
 
 def test_worker_gets_only_the_files_that_it_needs() -> None:
@@ -86,17 +86,17 @@ def test_authentication_configuration_must_allow_the_health_checks(tmp_path: Pat
     files = (HostFile("/etc/a", "a"),)
     whole, only_files = Cluster("v1.34.3", components=flags, files=files), Cluster("v1.34.3", files=files)
     (tmp_path / "a").write_text("anonymous: {enabled: true, conditions: [path: /livez, path: /readyz]}")
-    assert provided.read(whole, tmp_path).keys() == {"a"}
+    assert host_files.read(whole, tmp_path).keys() == {"a"}
     (tmp_path / "a").write_text("anonymous: {enabled: false}")
     for cluster, current in ((whole, None), (only_files, whole)):
         with pytest.raises(InvalidInput):
-            provided.read(cluster, tmp_path, current)
+            host_files.read(cluster, tmp_path, current)
 
 
 @pytest.mark.parametrize("mirrored", ["docker.io", "_default"])
 def test_credentials_that_displace_a_mirrors_are_a_warning(mirrored: str) -> None:
     registries = {mirrored: Registry(("https://m.example",)), "m.example": Registry(username="a", password_file="a")}
-    assert [*provided.warnings(Cluster("v1.34.3", registries=registries))] == []
+    assert [*host_files.warnings(Cluster("v1.34.3", registries=registries))] == []
     registries["docker.io"] = Registry(registries.get("docker.io", Registry()).mirrors, username="b", password_file="b")
-    found = provided.warnings(Cluster("v1.34.3", registries=registries))
+    found = host_files.warnings(Cluster("v1.34.3", registries=registries))
     assert [path for path, _ in found] == ["registries.docker.io.username"]

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from kubefort.config.components import anonymous_findings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model import provided
+from kubefort.model import host_files
 from kubefort.model.cluster import Cluster, HostFile, Proxy, Registry
 
 MAX_FILES = 64
@@ -53,7 +53,7 @@ def warnings(cluster: Cluster) -> Iterator[tuple[str, str]]:
     for name, registry in cluster.registries.items():
         only_login = registry == Registry(username=registry.username, password_file=registry.password_file)
         source = DEFAULT_REGISTRY if only_login and DEFAULT_REGISTRY in cluster.registries else name
-        mirrors = provided.mirror_logins(cluster, source) if registry.username else {}
+        mirrors = host_files.mirror_logins(cluster, source) if registry.username else {}
         if name not in mirrors and (
             others := [host for host, each in mirrors.items() if each.username != registry.username]
         ):
@@ -74,8 +74,8 @@ def _file(file: HostFile, paths: Counter[str], cluster: Cluster) -> Iterator[tup
         yield ".path", f"{path} cannot be created, because {parent} is listed as a file"
     if bool(file.source) == (file.content is not None):
         yield "", "set either source or content"
-    if len((file.content or "").encode()) > provided.MAX_BYTES:
-        yield ".content", f"expected at most {provided.MAX_BYTES} bytes"
+    if len((file.content or "").encode()) > host_files.MAX_BYTES:
+        yield ".content", f"expected at most {host_files.MAX_BYTES} bytes"
     if not re.fullmatch(r"0?[4-7][0-7]{2}", file.mode):
         yield ".mode", f'expected octal permissions that let the owner read, such as "0644", found {file.mode!r}'
     known = (*CONTROL_PLANE_COMPONENTS, "kubelet")
@@ -131,7 +131,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     Raises InvalidInput if a file is unreadable or too large, a CA file has no certificate, a password is empty, or an
     authentication configuration denies the health checks. `current` is the running cluster, if there is one.
     """
-    found = {name: _read(directory / name) for name in provided.sources(cluster) if not provided.is_stored(name)}
+    found = {name: _read(directory / name) for name in host_files.sources(cluster) if not host_files.is_stored(name)}
     for name in (each.ca_file for each in cluster.registries.values() if each.ca_file in found):
         from cryptography import x509
 
@@ -154,12 +154,12 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
 def _read(path: Path) -> bytes:
     try:
         with path.open("rb") as stream:
-            content = stream.read(provided.MAX_BYTES + 1)
+            content = stream.read(host_files.MAX_BYTES + 1)
     except OSError as error:
         raise InvalidInput(
             f"cannot read {path}: {error.strerror}",
             "check the path; a relative path starts at cluster.yaml's directory",
         ) from error
-    if len(content) > provided.MAX_BYTES:
-        raise InvalidInput(f"{path} is larger than {provided.MAX_BYTES} bytes", "copy it to the hosts in another way")
+    if len(content) > host_files.MAX_BYTES:
+        raise InvalidInput(f"{path} is larger than {host_files.MAX_BYTES} bytes", "copy it to the hosts in another way")
     return content

@@ -12,14 +12,14 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from kubefort.model import provided
+from kubefort.model import host_files
 from kubefort.model.cluster import Cluster, Proxy, Registry
 from kubefort.model.spec import NodeSpec
 from kubefort.system.paths import CONFIG, KUBELET
 
 from kubefort_agent.components.component import Component, Context, Mount
 from kubefort_agent.resources import File, Resource, Secret
-from kubefort_agent.resources.provided import Insert, ProvidedFile, RegistryLogin
+from kubefort_agent.resources.host_files import Insert, ProvidedFile, RegistryLogin
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 LOGINS = KUBELET / "config.json"
@@ -34,9 +34,11 @@ _DOCKER_HUB = "docker.io"
 def resources(context: Context) -> Iterator[Resource]:
     """Yield the operator's files, and the registry and proxy configuration of containerd and kubelet."""
     spec, cluster = context.spec, context.spec.cluster
-    yield from (Secret(CACHE_DIRECTORY / name, name) for name in map(provided.secret_name, provided.sources(cluster)))
+    yield from (
+        Secret(CACHE_DIRECTORY / name, name) for name in map(host_files.secret_name, host_files.sources(cluster))
+    )
     for file in cluster.files:
-        content = Insert(provided.secret_name(file.source)) if file.source else file.content or ""
+        content = Insert(host_files.secret_name(file.source)) if file.source else file.content or ""
         yield ProvidedFile(Path(file.path), (content,), int(file.mode, 8))
     yield from _registries(cluster, Path(context.facts.containerd_certs_dir))
     if cluster.proxy is not None:
@@ -51,7 +53,7 @@ def with_files(component: Component, cluster: Cluster) -> Component:
     mounts = list(component.mounts)
     for file in cluster.files:
         visible = any(Path(file.path).is_relative_to(mount.mount_path) for mount in mounts)
-        if component.name in provided.users(cluster, file) and not visible:
+        if component.name in host_files.users(cluster, file) and not visible:
             mounts.append(Mount(f"kubefort-file-{len(mounts)}", file.path, file.path, kind=""))
     return replace(component, mounts=tuple(mounts))
 
@@ -59,7 +61,7 @@ def with_files(component: Component, cluster: Cluster) -> Component:
 def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
     for name, registry in cluster.registries.items():
         if registry.ca_file:
-            ca = Insert(provided.secret_name(registry.ca_file))
+            ca = Insert(host_files.secret_name(registry.ca_file))
             yield ProvidedFile(directory / name / "kubefort-ca.pem", (ca,), 0o644)
         if registry.mirrors or registry.ca_file or registry.insecure_skip_verify or registry.plain_http:
             yield ProvidedFile(directory / name / "hosts.toml", tuple(_hosts_toml(cluster, name, directory)))
@@ -72,16 +74,16 @@ def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
 def mirror_logins(cluster: Cluster) -> tuple[tuple[str, str, str], ...]:
     """Return the value for Needs.mirror_logins."""
     mirrors = {
-        host: each for name in cluster.registries for host, each in provided.mirror_logins(cluster, name).items()
+        host: each for name in cluster.registries for host, each in host_files.mirror_logins(cluster, name).items()
     }
     return tuple(
-        (host, each.username, str(CACHE_DIRECTORY / provided.secret_name(each.password_file)))
+        (host, each.username, str(CACHE_DIRECTORY / host_files.secret_name(each.password_file)))
         for host, each in mirrors.items()
     )
 
 
 def _login(registry: Registry) -> Insert:
-    return Insert(provided.secret_name(registry.password_file), "basic", registry.username)
+    return Insert(host_files.secret_name(registry.password_file), "basic", registry.username)
 
 
 def _hosts_toml(cluster: Cluster, name: str, directory: Path) -> Iterator[str | Insert]:
@@ -108,7 +110,7 @@ def _hosts_toml(cluster: Cluster, name: str, directory: Path) -> Iterator[str | 
         if parts.path.startswith("/v2/"):  # a project in a registry such as Harbor; containerd must not append /v2
             yield "override_path = true\n"
         yield from tls(parts.netloc)
-        if mirror := provided.mirror_logins(cluster, name).get(parts.netloc):
+        if mirror := host_files.mirror_logins(cluster, name).get(parts.netloc):
             yield from (f'\n[host."{url}".header]\nauthorization = "Basic ', _login(mirror), '"\n')
 
 
@@ -128,7 +130,7 @@ def no_proxy(spec: NodeSpec) -> tuple[str, ...]:
 
 
 def _environment(proxy: Proxy, bypass: tuple[str, ...]) -> Iterator[str | Insert]:
-    login = (Insert(provided.secret_name(proxy.password_file), "url", proxy.username), "@") if proxy.username else ()
+    login = (Insert(host_files.secret_name(proxy.password_file), "url", proxy.username), "@") if proxy.username else ()
     for variable, url in (("HTTP_PROXY", proxy.http_proxy), ("HTTPS_PROXY", proxy.https_proxy)):
         if url:
             scheme, _, rest = url.partition("://")

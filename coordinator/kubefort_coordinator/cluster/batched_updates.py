@@ -10,7 +10,7 @@ from kubefort_coordinator.context import Coordinator
 HOSTS_PER_TRANSACTION = 100
 
 
-async def in_slices(coordinator: Coordinator, names: Sequence[str], change: Callable[[str], None]) -> None:
+async def in_batches(coordinator: Coordinator, names: Sequence[str], change: Callable[[str], None]) -> None:
     """Call `change` for each host, and serve other requests between transactions. A crash can leave some hosts undone.
 
     `change` may set only host-local fields, and only those of the host that it is given.

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import ComponentSettings, HostFile, Proxy, Registry, Volume
-from kubefort.model.provided import secret_name
-from kubefort_agent.components import component, provided
+from kubefort.model.host_files import secret_name
+from kubefort_agent.components import component, host_files
 from kubefort_agent.host import Host
 from kubefort_agent.preflight.containerd import registry_files
 from kubefort_agent.reconcile.converge import CLUSTER, own, remove_unwanted
@@ -39,7 +39,7 @@ def fetched(place: Place) -> None:
 
 async def converge(host: Host, **cluster: Any) -> list[Resource]:
     """Apply the settings, and check that no diff shows the password and that a second pass has nothing to do."""
-    resources = [each for each in provided.resources(make_context(**cluster)) if not isinstance(each, Secret)]
+    resources = [each for each in host_files.resources(make_context(**cluster)) if not isinstance(each, Secret)]
     for each in resources:
         shown = " ".join((*await each.diff(host), each.key, repr(each)))
         assert PASSWORD not in shown
@@ -87,7 +87,7 @@ async def test_preflight_names_registry_settings_that_would_be_lost(host: Host, 
 
 
 async def test_credentials_of_the_owner_are_kept(host: Host, place: Place) -> None:
-    config = place(str(provided.LOGINS), json.dumps({"auths": {"theirs.example": {"auth": "eA=="}}, "other": 1}))
+    config = place(str(host_files.LOGINS), json.dumps({"auths": {"theirs.example": {"auth": "eA=="}}, "other": 1}))
     await converge(host, registries={"docker.io": Registry(**LOGIN)})
     auths = {"theirs.example": {"auth": "eA=="}, "https://index.docker.io/v1/": {"auth": BASIC}}
     assert json.loads(config.read_text()) == {"auths": auths, "other": 1}
@@ -95,10 +95,12 @@ async def test_credentials_of_the_owner_are_kept(host: Host, place: Place) -> No
 
 async def test_removed_credentials_never_come_back(host: Host, place: Place) -> None:
     theirs = {"auths": {"a.example": {"auth": "eA=="}}}
-    config, ledger = place(str(provided.LOGINS), json.dumps(theirs)), Ledger(host.path("/ledger"))
+    config, ledger = place(str(host_files.LOGINS), json.dumps(theirs)), Ledger(host.path("/ledger"))
     for names in (["a.example"], ["a.example", "b.example"], ["c.example"], []):
         registries = {name: Registry(**LOGIN) for name in names}
-        wanted = [each for each in provided.resources(make_context(registries=registries)) if type(each) is not Secret]
+        wanted = [
+            each for each in host_files.resources(make_context(registries=registries)) if type(each) is not Secret
+        ]
         await own(host, wanted, ledger)
         await remove_unwanted(host, {CLUSTER, *(each.key for each in wanted)}, ledger, late=True)
         await converge(host, registries=registries)
@@ -108,7 +110,7 @@ async def test_removed_credentials_never_come_back(host: Host, place: Place) -> 
 
 @pytest.mark.parametrize("content", ["{broken", "[]", '{"auths": 1}'])
 async def test_unreadable_credentials_file_is_not_replaced(host: Host, place: Place, content: str) -> None:
-    config = place(str(provided.LOGINS), content)
+    config = place(str(host_files.LOGINS), content)
     with pytest.raises(KubefortError):
         await converge(host, registries={"a.example": Registry(**LOGIN)})
     assert config.read_text() == content
@@ -116,7 +118,7 @@ async def test_unreadable_credentials_file_is_not_replaced(host: Host, place: Pl
 
 async def test_proxy_environment_has_the_encoded_login_and_the_computed_exceptions(host: Host) -> None:
     await converge(host, vip=VIP, proxy=Proxy(https_proxy="http://proxy:3128", no_proxy=(".corp",), **LOGIN))
-    variables = dict(line.split("=", 1) for line in host.path(provided.PROXY_ENVIRONMENT).read_text().splitlines())
+    variables = dict(line.split("=", 1) for line in host.path(host_files.PROXY_ENVIRONMENT).read_text().splitlines())
     assert variables.keys() == {"HTTPS_PROXY", "NO_PROXY"}
     assert variables["HTTPS_PROXY"] == "http://puller:p%40ss%20%22word%22%2F%25@proxy:3128"
     expected = {CP1.address, VIP.address, "10.0.0.0/8", "10.244.0.0/16", "10.96.0.0/12", ".cluster.local", ".corp"}
@@ -124,12 +126,12 @@ async def test_proxy_environment_has_the_encoded_login_and_the_computed_exceptio
 
 
 def test_joining_host_does_not_change_the_proxy_exceptions() -> None:
-    assert provided.no_proxy(make_spec()) == provided.no_proxy(make_spec(peers=()))
+    assert host_files.no_proxy(make_spec()) == host_files.no_proxy(make_spec(peers=()))
 
 
 async def test_file_of_the_owner_is_hidden_and_restored(host: Host, place: Place) -> None:
     theirs = place(POLICY, PASSWORD)
-    (resource,) = provided.resources(make_context(files=(HostFile(POLICY, content="ours", mode="0640"),)))
+    (resource,) = host_files.resources(make_context(files=(HostFile(POLICY, content="ours", mode="0640"),)))
     undo = await resource.undo(host)
     await converge(host, files=(HostFile(POLICY, content="ours", mode="0640"),))
     assert (theirs.read_text(), theirs.stat().st_mode & 0o777) == ("ours", 0o640)
