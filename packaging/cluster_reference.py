@@ -1,18 +1,17 @@
-"""Generate the cluster.yaml reference and its JSON Schema from the model.
+"""Generate the cluster.yaml reference and its JSON Schema from the declarations in kubefort.model.cluster.
 
-Names, types and defaults come from the model, and descriptions from `DESCRIPTIONS`. With `--check`, write nothing and
-exit with code 1 if a file is out of date.
+With `--check`, write nothing and exit with code 1 if a file is out of date.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-from kubefort.config import loader
+from kubefort.config import fields, loader
+from kubefort.model.cluster import SETTINGS
 from msgspec import inspect
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -24,179 +23,7 @@ SCALARS: dict[type, str] = {
     inspect.CustomType: "any",
 }
 
-DESCRIPTIONS = {
-    "": {
-        "apiVersion": "Version of the file format.",
-        "kind": "Kind of the document.",
-        "kubernetesVersion": "Kubernetes version, such as `v1.34.3`. If empty, the version of the newest bundle.",
-        "name": "Cluster name in kubeconfigs.",
-        "domain": "DNS domain of Services.",
-        "endpoint": "`HOST:PORT` of the API for clients outside the control plane. If empty, the virtual IP or the "
-        "first host, on the load balancer's port if there is one.",
-        "vip": "[Virtual IP](../concepts/virtual-ip.md) of the API.",
-        "loadBalancer": "[Load balancer](../tasks/load-balancer.md) in front of the API servers.",
-        "serviceLoadBalancer": "[Addresses for Services](../tasks/service-addresses.md) of type LoadBalancer.",
-        "loadBalancerPort": "Port of HAProxy or NGINX, on all addresses of the control-plane hosts.",
-        "failover": "When a [slow server](../concepts/virtual-ip.md#when-the-address-moves) loses its clients.",
-        "podSubnets": "One pod subnet, or one for each IP family. Each host gets a /24 (IPv6: /64), or less if the "
-        "subnet has fewer than 16 of those.",
-        "serviceSubnets": "One Service subnet, or one for each IP family.",
-        "podNetwork": "`routed` adds routes between hosts, which must share a subnet, and does not enforce "
-        "NetworkPolicy. With `manifest`, an add-on provides the pod network. With `external`, you install one.",
-        "podNetworkManifests": "Shorthand for a first add-on named `pod-network` with these `manifests`.",
-        "addons": "[Add-ons](../tasks/addons.md): manifests and Helm charts, which are installed in order.",
-        "containerRuntime": "The [container runtime](../tasks/container-runtime.md) of the hosts.",
-        "keyAlgorithm": "Algorithm of all generated keys.",
-        "encryptionAtRest": "Whether Secrets are encrypted in etcd. Cannot be changed later. The default is `false` if "
-        "you set the API server's `encryption-provider-config` yourself.",
-        "profile": "With `cis`, the hosts meet the [CIS Kubernetes Benchmark](cis.md).",
-        "profiling": "Whether the API server, the controller manager and the scheduler serve `/debug/pprof`. Always "
-        "off with `profile: cis`.",
-        "certSans": "Additional names and IP addresses for the API server certificates.",
-        "trustedKeys": "Public keys in PEM. If there are any, bundles and self-upgrade packages must be "
-        "[signed](../tasks/signing.md) with one of them.",
-        "etcdCertSans": "Additional names and IP addresses for etcd's server and peer certificates.",
-        "components": "Settings by component: `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, "
-        "`kube-proxy`, `kubelet`, `coredns`, `haproxy` or `nginx`.",
-        "rebootSchedule": "Unattended [reboots and package updates](../tasks/reboots.md#on-a-schedule).",
-        "etcdSnapshots": "Automatic [etcd snapshots](../tasks/backups.md).",
-        "certificateAuthorities": "[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or "
-        "`front-proxy`.",
-        "externalEtcd": "Client URLs of an etcd cluster that you run. Requires `certificateAuthorities.etcd`.",
-        "store": "Store for the coordinator state. `etcd` runs [three coordinators](../tasks/three-coordinators.md).",
-        "files": "[Files](../tasks/files.md) to write on the hosts and mount into components.",
-        "registries": "[Image registries](../tasks/registries-and-proxy.md), by host and optional port. `_default` "
-        "sets mirrors for all others.",
-        "proxy": "[HTTP proxy](../tasks/registries-and-proxy.md#use-an-http-proxy) of containerd and the kubelet.",
-        "kubelet": "Any [KubeletConfiguration field](../tasks/kubelet.md). `null` removes a default.",
-        "kubeletServingCertificates": "Whether the cluster CA signs the kubelets' "
-        "[serving certificates](../tasks/kubelet.md#serving-certificates), and the API servers verify them.",
-        "kubeProxy": "Any [KubeProxyConfiguration field](../tasks/kube-proxy.md). `mode` is `iptables`, `nftables`, "
-        "`ipvs` or `none`.",
-        "dns": "Cluster DNS. With `none`, you install your own.",
-        "hosts": "Hosts that `kfctl init` waits for. If empty, the cluster starts with one host.",
-    },
-    "vip": {
-        "address": "Unused IP address in the network of the control-plane hosts.",
-        "interface": "Network interface. If empty, the one whose subnet contains the address.",
-        "vrid": "VRRP virtual router ID, from 1 to 255. It must be unique in the network.",
-        "intervalMs": "Advertisement interval in milliseconds: a multiple of 10, from 10 to 40950.",
-        "transport": "How advertisements are sent.",
-    },
-    "failover": {
-        "moveAfterSeconds": "How long a server may leave health checks unanswered before new connections go to a "
-        "server that answers, from 2 to 60. Its open connections continue.",
-        "resetAfterSeconds": "How long a server may leave health checks unanswered before its open connections are "
-        "reset, if another server answers. It also limits the wait for a "
-        "[slow node](../concepts/service-addresses.md#when-a-node-is-slow) with Service addresses. More than "
-        "`moveAfterSeconds`, and at most 300.",
-    },
-    "serviceLoadBalancer": {
-        "addresses": "Unused addresses in the network of the nodes: ranges (`FIRST-LAST`), CIDRs or single addresses, "
-        "of either IP family. At most 4096 addresses.",
-        "vrid": "Virtual router ID of the advertisements, from 1 to 255. It must differ from `vip.vrid`.",
-        "interface": "Network interface. If empty, the one whose subnet contains the address.",
-        "loadBalancerClass": "The `spec.loadBalancerClass` that Kubefort serves.",
-        "requireClass": "Whether Services without a class are left to another load balancer.",
-        "nodeGraceSeconds": "How long a node that is not Ready keeps its addresses, and how long it must be Ready "
-        "again before it gets more. From 0 to 3600. A node that is down loses its addresses at once.",
-    },
-    "components.NAME": {
-        "runMode": "[Run mode](../tasks/run-modes.md). It does not apply to the kubelet or CoreDNS.",
-        "extraArgs": "Additional flags, without leading dashes. A list repeats a flag, and `null` removes a default "
-        "flag. They do not apply to HAProxy or NGINX.",
-        "extraVolumes": "Host paths to mount into the component. A volume replaces the default volume that has its "
-        "name or its mount path.",
-        "extraEnvs": "Environment variables of a control-plane component.",
-        "patch": "Patch that is merged into the static pod manifest. `null` removes a key.",
-    },
-    "components.NAME.extraVolumes[]": {
-        "name": "Volume name.",
-        "hostPath": "File or directory on the host.",
-        "mountPath": "Path at which the component sees it.",
-        "readOnly": "Whether the mount is read-only.",
-        "pathType": "What `hostPath` must be, as in a pod. The `OrCreate` types create it if it is missing.",
-    },
-    "containerRuntime": {
-        "source": "Source of containerd, runc and the CNI plugins. With `auto`, a host keeps its own and gets the ones "
-        "that it lacks from the bundle.",
-    },
-    "etcdSnapshots": {
-        "intervalHours": "Hours between automatic snapshots. 0 disables them.",
-        "retention": "Number of snapshots of each series to [keep](../concepts/data-retention.md#snapshots).",
-        "s3": "S3-compatible store to which snapshots are also uploaded.",
-    },
-    "rebootSchedule": {
-        "windows": "Maintenance windows in which a host may start, such as `Sat,Sun 02:00-05:00`, in the "
-        "coordinator's time zone. Without any, the schedule is off.",
-        "update": "Drain each host once per window and update its packages, before deciding whether to reboot it.",
-        "maxUnavailable": "Number or percentage of workers to reboot at the same time.",
-        "deleteEmptydirData": "Also evict pods that use emptyDir volumes, which deletes that data.",
-        "rebootTimeoutMinutes": "How long a host may take to return, and then to become healthy.",
-    },
-    "etcdSnapshots.s3": {
-        "bucket": "Bucket name.",
-        "endpoint": "URL of the store.",
-        "region": "Region. If empty, the one that the store reports.",
-        "prefix": "Prefix for object names.",
-    },
-    "certificateAuthorities.NAME": {
-        "certFile": "PEM file on the coordinator's host with the CA certificate and its chain. It is read once.",
-        "keyFile": "PEM file with the CA key. If empty, the CA is external and you sign the CSRs.",
-    },
-    "files[]": {
-        "path": "Absolute path on the hosts.",
-        "source": "File to copy, relative to cluster.yaml. At most 256 KiB. Its content is never displayed.",
-        "content": "Content of the file, instead of `source`. Do not use it for secrets.",
-        "mode": "Permissions, as an octal string. The owner is root.",
-        "components": "Components that use the file although their settings do not contain its path.",
-        "allHosts": "Whether workers get the file even if neither the kubelet nor kube-proxy uses it.",
-    },
-    "registries.NAME": {
-        "mirrors": "URLs to try, in order, before the registry itself.",
-        "username": "User name.",
-        "passwordFile": "File with the password or token, relative to cluster.yaml.",
-        "caFile": "PEM file with the CA of the registry's certificate, relative to cluster.yaml.",
-        "insecureSkipVerify": "Whether to accept any certificate.",
-        "plainHttp": "Whether the registry uses HTTP instead of HTTPS.",
-    },
-    "proxy": {
-        "httpProxy": "URL of the proxy for HTTP requests.",
-        "httpsProxy": "URL of the proxy for HTTPS requests.",
-        "noProxy": "Additional hosts, domains, addresses and CIDRs that bypass the proxy.",
-        "username": "User name.",
-        "passwordFile": "File with the password, relative to cluster.yaml.",
-    },
-    "addons[]": {
-        "name": "Name of the add-on, and of its Helm release.",
-        "manifests": "YAML or JSON files, or directories of them, relative to cluster.yaml.",
-        "chart": "Helm chart, instead of `manifests`.",
-        "namespace": "Namespace of the release, and of objects that name none. It is created if it is missing.",
-        "values": "Values of the chart, which override `valuesFiles`. They are never displayed.",
-        "valuesFiles": "Files with values, relative to cluster.yaml. A later file overrides an earlier one.",
-        "wait": "Whether to wait until the add-on's workloads are ready before continuing.",
-        "timeoutSeconds": "Time limit for the installation, and again for the wait.",
-        "images": "Images for `kfctl bundle create --config` that no manifest or template names.",
-    },
-    "addons[].chart": {
-        "path": "Directory or `.tgz` file, relative to cluster.yaml, instead of `repository`.",
-        "repository": "URL of a chart repository, or an `oci://` URL without the chart's name.",
-        "name": "Name of the chart in the repository.",
-        "version": "Exact version of the chart in the repository.",
-    },
-    "hosts[]": {
-        "name": "Hostname, in lowercase.",
-        "role": "Role of the host.",
-        "address": "IP address at which other hosts reach it. If empty, the host detects it.",
-        "labels": "Node labels.",
-        "taints": "Node taints.",
-        "runModes": "Run modes that override `components` on this host, such as `{etcd: docker}`.",
-        "kubelet": "Fields that override `kubelet` on this host.",
-        "kubeletExtraArgs": "Flags that override `components.kubelet.extraArgs` on this host.",
-    },
-    "hosts[].taints[]": {"key": "Taint key.", "effect": "Taint effect.", "value": "Taint value."},
-}
-"""Path of an object in cluster.yaml → field → description, in the order in which the page lists them."""
+CHANGES = {"never": "No", "at-once": "At once", "rollout": "Rollout", "operation": "Yes"}
 
 
 def type_name(kind: inspect.Type) -> str:
@@ -225,38 +52,28 @@ def default(field: inspect.Field) -> str:
     return f"`{value if value and isinstance(value, str) else json.dumps(value)}`"
 
 
-def objects(kind: inspect.Type, path: str) -> Iterator[tuple[str, inspect.StructType]]:
-    """Yield every object in `kind` with its path, such as `hosts[].taints[]`."""
-    match kind:
-        case inspect.StructType(fields=fields):
-            yield path, kind
-            for field in fields:
-                yield from objects(field.type, f"{path}.{field.encode_name}".removeprefix("."))
-        case inspect.VarTupleType(item_type=item):
-            yield from objects(item, f"{path}[]")
-        case inspect.DictType(value_type=value):
-            yield from objects(value, f"{path}.NAME")
-        case inspect.UnionType(types=types):
-            for each in types:
-                yield from objects(each, path)
+def change(name: str) -> str:
+    """Return whether and how `kfctl apply` changes a top-level field."""
+    if (setting := SETTINGS.get(name)) is None:
+        return ""
+    return CHANGES[setting.change] + (f"; restarts {', '.join(setting.restarts)}" if setting.restarts else "")
 
 
 def tables() -> str:
-    """Return one Markdown table for each object. Exits if the model and `DESCRIPTIONS` have different fields."""
-    model = {
-        (path, field.encode_name): field
-        for path, kind in objects(inspect.type_info(loader.ClusterFile), "")
-        for field in kind.fields
-    }
-    described = {(path, name) for path, names in DESCRIPTIONS.items() for name in names}
-    if different := sorted(".".join(key).removeprefix(".") for key in model.keys() ^ described):
-        sys.exit(f"the model and DESCRIPTIONS differ in {', '.join(different)}: update packaging/cluster_reference.py")
+    """Return one Markdown table for each object."""
     lines = []
-    for path, descriptions in DESCRIPTIONS.items():
-        lines += ["", f"### {path or 'Top level'}", "", "| Field | Type | Default | Description |", "|---|---|---|---|"]
-        for name, description in descriptions.items():
-            field = model[path, name]
-            lines.append(f"| `{name}` | {type_name(field.type)} | {default(field)} | {description} |")
+    for path, kind in fields.objects(inspect.type_info(loader.ClusterFile)):
+        model = {each.name: each for each in kind.fields}
+        rows = [["Field", "Type", "Default", "Description", "Can change"], ["---"] * 5]
+        for each in fields.declared(kind.cls):
+            field = model[each.name]
+            rows.append([f"`{each.key}`", type_name(field.type), default(field), each.description, change(each.name)])
+        lines += [
+            "",
+            f"### {path or 'Top level'}",
+            "",
+            *(f"| {' | '.join(row[:-1] if path else row)} |" for row in rows),
+        ]
     return "\n".join(lines) + "\n"
 
 

@@ -1,6 +1,6 @@
 """The resources for `files`, `registries` and `proxy` in cluster.yaml.
 
-The coordinator requests the restarts that a change of these settings needs (see kubefort.model.cluster.ROLLED_OUT).
+The coordinator requests the restarts that a change of these settings needs (see kubefort.model.cluster.Setting).
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from kubefort.config import kubectl_yaml, loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.cluster import CONTROL_PLANE, HostEntry
+from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, HostEntry
 from kubefort.model.document import Object
 from kubefort.model.fleet import BRIEF_HOSTS
 from kubefort.model.operation import AdoptArguments
@@ -33,18 +33,7 @@ from kfctl.local import coordinator_setup, this_host
 from kfctl.output.formatting import print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
-MAY_DIFFER = {
-    "trusted_keys",
-    "components",
-    "cert_sans",
-    "etcd_cert_sans",
-    "etcd_snapshots",
-    "reboot_schedule",
-    "failover",
-    "key_algorithm",
-    "pod_subnets",
-    "kubelet",
-}
+MAY_DIFFER = {name for name, setting in SETTINGS.items() if setting.adopt}
 """Fields in which the operator's cluster.yaml may differ from the discovered configuration."""
 
 EDIT = "run `kfctl adopt --dry-run >cluster.yaml`, edit the file, then run `kfctl adopt --config cluster.yaml`"

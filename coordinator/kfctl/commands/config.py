@@ -26,9 +26,9 @@ def print_defaults() -> None:
       # Start a new configuration file
       kfctl config print-defaults > cluster.yaml
     """
-    from kubefort.config.template import DEFAULTS
+    from kubefort.config.template import defaults
 
-    click.echo(DEFAULTS, nl=False)
+    click.echo(defaults(), nl=False)
 
 
 @command.command()

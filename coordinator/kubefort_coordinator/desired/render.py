@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
-from kubefort.model.cluster import CONTROL_PLANE, NO_REBOOT_SCHEDULE, ROLLED_OUT, Cluster, ComponentSettings, RunMode
+from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, Cluster, ComponentSettings, RunMode
 from kubefort.model.host_files import files_for
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
@@ -28,6 +28,15 @@ _WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
 MAX_CANDIDATES = 16
 
 _network = functools.lru_cache(8)(ipaddress.ip_network)
+
+_FIELDS = [(each, SETTINGS[each.name]) for each in msgspec.structs.fields(Cluster)]
+_TYPES = {each.name: each.type for each, setting in _FIELDS if setting.change in ("at-once", "rollout")}
+_COORDINATOR_ONLY = {
+    each.name: each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory()
+    for each, setting in _FIELDS
+    if not setting.on_hosts
+}
+"""The defaults that hosts get in place of the settings on which they do not act."""
 
 
 def reaches(host: HostRecord, stage: Stage) -> bool:
@@ -128,9 +137,10 @@ def with_fields(cluster: Cluster, fields: Mapping[str, object]) -> Cluster:
     """Return a copy of the cluster with these fields, given as JSON data. Raises InvalidInput if one is invalid."""
     if not fields:
         return cluster
-    types = {each.name: each.type for each in msgspec.structs.fields(Cluster) if each.name in ROLLED_OUT}
     try:
-        return msgspec.structs.replace(cluster, **{name: msgspec.convert(fields[name], types[name]) for name in fields})
+        return msgspec.structs.replace(
+            cluster, **{name: msgspec.convert(fields[name], _TYPES[name]) for name in fields}
+        )
     except (KeyError, msgspec.ValidationError) as error:
         raise InvalidInput(f"cannot change the cluster settings: invalid field: {error}") from error
 
@@ -195,10 +205,7 @@ def render(
     version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and `bundles`.
     """
     cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
-    cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), store="sqlite")  # see store_epoch
-    cluster = msgspec.structs.replace(cluster, trusted_keys=())  # only the coordinator verifies signatures
-    cluster = msgspec.structs.replace(cluster, addons=(), pod_network_manifests=())  # the coordinator installs them
-    cluster = msgspec.structs.replace(cluster, reboot_schedule=NO_REBOOT_SCHEDULE)  # hosts do not act on it
+    cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), **_COORDINATOR_ONLY)
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(

@@ -11,11 +11,11 @@ from typing import Any, Literal
 
 import msgspec
 
-from kubefort.config import kubeadm_forms, schema_check, strict_yaml
+from kubefort.config import fields, kubeadm_forms, schema_check, strict_yaml
 from kubefort.config.validation import Problem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.cluster import ROLLED_OUT, Cluster, ComponentSettings, HostEntry
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
 
 __all__ = [
     "ClusterFile",
@@ -32,21 +32,22 @@ __all__ = [
 
 Named = Mapping[str, Any]
 
-_MAY_BE_EMPTY = (*ROLLED_OUT, "addons", "pod_network_manifests")
-
 HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"
 
 
 class ClusterFile(Cluster, frozen=True, kw_only=True):
-    """The cluster.yaml file: the cluster's settings and its expected hosts.
-
-    If hosts is empty, any host with a token may join. An empty kubernetesVersion selects the newest available bundle.
-    """
+    """The cluster.yaml file: the cluster's settings and its expected hosts."""
 
     api_version: Literal["kubefort.dev/v1"]
+    """Version of the file format."""
     kind: Literal["Cluster"]
+    """Kind of the document."""
     kubernetes_version: str = ""
     hosts: tuple[HostEntry, ...] = ()
+    """Hosts that `kfctl init` waits for. If empty, the cluster starts with one host, and others join with tokens.
+
+    Example: [{name: cp1, role: control-plane, address: 10.0.0.1, taints: [{key: dedicated, effect: NoSchedule}]}]
+    """
     encryption_at_rest: bool = True
     profiling: bool = False
 
@@ -92,13 +93,13 @@ def problems(
 
 
 def _overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
-    named = [each.name for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit]
-    values = {name: getattr(file, name) or getattr(file if name in _MAY_BE_EMPTY else current, name) for name in named}
-    if "service_load_balancer" in named:  # null turns it off
-        values["service_load_balancer"] = file.service_load_balancer
+    given = {
+        each.name: getattr(file, each.name) for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit
+    }
+    values = {name: value for name, value in given.items() if value or SETTINGS[name].change != "never"}
     components = dict(current.components)
-    for name, given in (explicit.get("components") or {}).items():
-        own = (each.name for each in msgspec.structs.fields(ComponentSettings) if each.encode_name in given)
+    for name, keys in (explicit.get("components") or {}).items():
+        own = (each.name for each in msgspec.structs.fields(ComponentSettings) if each.encode_name in keys)
         changed = {field: getattr(file.component(name), field) for field in own}
         components[name] = msgspec.structs.replace(current.component(name), **changed)
     return msgspec.structs.replace(current, **values | {"components": components})
@@ -137,6 +138,9 @@ def schema() -> bytes:
     """Return the formatted JSON Schema of cluster.yaml, as stored in docs/reference/cluster.schema.json."""
     described: dict[str, Any] = msgspec.json.schema(ClusterFile, schema_hook=lambda _: {"description": "any value"})
     described["$defs"]["ComponentSettings"]["properties"] |= kubeadm_forms.schemas()
+    for _, kind in fields.objects(msgspec.inspect.type_info(ClusterFile)):
+        for field in fields.declared(kind.cls):
+            described["$defs"][kind.cls.__name__]["properties"][field.key]["description"] = field.plain_description
     described = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "Kubefort cluster.yaml",

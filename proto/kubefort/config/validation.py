@@ -17,13 +17,12 @@ from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
 from kubefort.config.problem import Severity
-from kubefort.config.reboot_schedule import schedule_problems
 from kubefort.config.service_pool import pool_problems
-from kubefort.config.trusted_keys import key_problems
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
 from kubefort.kubeadm.ports import RESERVED_PORTS
-from kubefort.kubeadm.upgrades import untested_version_warning
+from kubefort.kubeadm.upgrades import max_unavailable_count, untested_version_warning
+from kubefort.model import windows
 from kubefort.model.cluster import (
     CONTROL_PLANE,
     Cluster,
@@ -31,11 +30,14 @@ from kubefort.model.cluster import (
     EtcdSnapshots,
     Failover,
     HostEntry,
+    RebootSchedule,
     Taint,
     VirtualIP,
 )
 from kubefort.model.versions import NEWEST, parse
+from kubefort.system import signatures
 
+MAX_TRUSTED_KEYS = 16
 NODE_PREFIX = {4: 24, 6: 64}
 _NO_RUN_MODE = {
     "coredns": "runs as a Deployment",
@@ -112,7 +114,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += _failover(cluster.failover)
     found += pool_problems(cluster, hosts, _key)
     found += _snapshots(cluster.etcd_snapshots)
-    found += schedule_problems(cluster.reboot_schedule)
+    found += _reboot_schedule(cluster.reboot_schedule)
     found += _external(cluster)
     found += pod_problems + service_problems
     found += _pod_sizes(cluster, pods, len(hosts), layout)
@@ -125,7 +127,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += addons.problems(cluster)
     found += _sans("certSans", cluster.cert_sans)
     found += _sans("etcdCertSans", cluster.etcd_cert_sans)
-    found += key_problems(cluster.trusted_keys)
+    found += _trusted_keys(cluster.trusted_keys)
     for name, settings in cluster.components.items():
         found += _component(name, settings)
     found += (Problem(path, message) for path, message in host_files.errors(cluster))
@@ -197,6 +199,30 @@ def _snapshots(settings: EtcdSnapshots) -> Iterator[Problem]:
         yield Problem(
             "etcdSnapshots.s3.endpoint", "must be a URL such as https://s3.example:9000, without a path or password"
         )
+
+
+def _reboot_schedule(schedule: RebootSchedule) -> Iterator[Problem]:
+    for index, text in enumerate(schedule.windows):
+        try:
+            windows.parse(text)
+        except InvalidInput as error:
+            yield Problem(f"rebootSchedule.windows[{index}]", f"{error.message}; {error.hint}")
+    try:
+        max_unavailable_count(str(schedule.max_unavailable), 1)
+    except InvalidInput:
+        yield Problem("rebootSchedule.maxUnavailable", "must be a positive number or a percentage, such as 2 or 25%")
+    if not 1 <= schedule.reboot_timeout_minutes <= 720:
+        yield Problem("rebootSchedule.rebootTimeoutMinutes", "must be between 1 and 720")
+
+
+def _trusted_keys(keys: Sequence[str]) -> Iterator[Problem]:
+    if len(keys) > MAX_TRUSTED_KEYS:
+        yield Problem("trustedKeys", f"has {len(keys)} keys (expected at most {MAX_TRUSTED_KEYS})")
+    for index, key in enumerate(keys[:MAX_TRUSTED_KEYS]):
+        try:
+            signatures.public_key(key)
+        except InvalidInput as error:
+            yield Problem(f"trustedKeys[{index}]", error.message)
 
 
 def _load_balancer(cluster: Cluster) -> Iterator[Problem]:

@@ -17,6 +17,9 @@ HELM = "helm"
 POD_NETWORK = "pod-network"
 """The name of the add-on for which podNetworkManifests is shorthand."""
 
+TIMEOUT_S = 300
+"""The default of `timeoutSeconds`."""
+
 MAX_BYTES = 2 << 20
 """The size limit of a chart archive, a values file or a compressed entry of `manifests`."""
 
@@ -25,15 +28,16 @@ API_HOST, API_PORT, POD_SUBNET = "${KUBEFORT_API_HOST}", "${KUBEFORT_API_PORT}",
 
 
 class Chart(Document, frozen=True):
-    """A Helm chart: a local directory or archive at `path`, or the exact `version` of `name` in `repository`.
-
-    `repository` is an http(s):// URL with an index.yaml, or an oci:// URL without the chart's name.
-    """
+    """A Helm chart: a local directory or archive, or an exact version in a repository."""
 
     path: str = ""
+    """Directory or `.tgz` file, relative to cluster.yaml, instead of `repository`."""
     repository: str = ""
+    """URL of a chart repository, or an `oci://` URL without the chart's name."""
     name: str = ""
+    """Name of the chart in the repository."""
     version: str = ""
+    """Exact version of the chart in the repository."""
 
     @property
     def artifact_name(self) -> str:
@@ -43,20 +47,26 @@ class Chart(Document, frozen=True):
 
 
 class Addon(Document, frozen=True):
-    """An add-on, which is either `manifests` (files and directories) or a Helm `chart` with the release name `name`.
-
-    `values` override `valuesFiles`. `images` are those that a bundle needs although no manifest or template names them.
-    """
+    """An add-on, which is either manifests or a Helm chart."""
 
     name: str
+    """Name of the add-on, and of its Helm release."""
     manifests: tuple[str, ...] = ()
+    """YAML or JSON files, or directories of them, relative to cluster.yaml."""
     chart: Chart | None = None
+    """Helm chart, instead of `manifests`."""
     namespace: str = "default"
+    """Namespace of the release, and of objects that name none. It is created if it is missing."""
     values: dict[str, object] = {}
+    """Values of the chart, which override `valuesFiles`. They are never displayed."""
     values_files: tuple[str, ...] = ()
+    """Files with values, relative to cluster.yaml. A later file overrides an earlier one."""
     wait: bool = True
-    timeout_seconds: int = 300
+    """Whether to wait until the add-on's workloads are ready before continuing."""
+    timeout_seconds: int = TIMEOUT_S
+    """Time limit for the installation, and again for the wait."""
     images: tuple[str, ...] = ()
+    """Images for `kfctl bundle create --config` that no manifest or template names."""
 
     @property
     def source(self) -> str:

@@ -1,13 +1,16 @@
-"""The cluster settings from cluster.yaml, which every host receives in its spec."""
+"""The settings of cluster.yaml, each declared once: its type, its default, its description and how it can change.
 
-from __future__ import annotations
+The description is the docstring below the field, in Markdown, with links relative to docs/reference/. It may end with
+"Example:" and a value in YAML. The template, the reference page, the JSON Schema and `kfctl apply` follow from these.
+"""
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Annotated, Literal, NamedTuple, get_type_hints
 
 from kubefort.model.addons import POD_NETWORK, Addon
 from kubefort.model.document import Document
 from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
 
 Role = Literal["control-plane", "worker"]
 RunMode = Literal["static-pod", "systemd", "docker"]
@@ -29,8 +32,11 @@ class Taint(Document, frozen=True):
     """A Kubernetes taint."""
 
     key: str
+    """Taint key."""
     effect: Literal["NoSchedule", "PreferNoSchedule", "NoExecute"]
+    """Taint effect."""
     value: str = ""
+    """Taint value."""
 
 
 class HostKubelet(Document, frozen=True):
@@ -41,19 +47,24 @@ class HostKubelet(Document, frozen=True):
 
 
 class HostEntry(Document, frozen=True):
-    """A host that is expected to join. `name` is its host name in lower case.
-
-    `runModes` overrides the cluster-wide run mode of components on this host, by component name.
-    """
+    """A host that is expected to join."""
 
     name: str
+    """Hostname, in lowercase."""
     role: Role
+    """Role of the host."""
     address: str = ""
+    """IP address at which other hosts reach it. If empty, the host detects it."""
     labels: dict[str, str] = {}
+    """Node labels."""
     taints: tuple[Taint, ...] = ()
+    """Node taints."""
     run_modes: dict[str, RunMode] = {}
+    """Run modes that override `components` on this host, such as `{etcd: docker}`."""
     kubelet: dict[str, object] = {}
+    """Fields that override `kubelet` on this host."""
     kubelet_extra_args: dict[str, FlagValue] = {}
+    """Flags that override `components.kubelet.extraArgs` on this host."""
 
     @property
     def own_kubelet(self) -> HostKubelet:
@@ -64,23 +75,32 @@ class Volume(Document, frozen=True):
     """A host directory or file that is mounted into a component."""
 
     name: str
+    """Volume name."""
     host_path: str
+    """File or directory on the host."""
     mount_path: str
+    """Path at which the component sees it."""
     read_only: bool = True
+    """Whether the mount is read-only."""
     path_type: PathType = ""
+    """What `hostPath` must be, as in a pod. The `OrCreate` types create it if it is missing."""
 
 
 class ComponentSettings(Document, frozen=True):
-    """The settings of one component. `extraArgs` maps flag names, without leading dashes, to values.
-
-    A list of values repeats the flag, and null leaves out a flag that Kubefort sets by default.
-    """
+    """The settings of one component."""
 
     run_mode: RunMode = "static-pod"
+    """[Run mode](../tasks/run-modes.md). It does not apply to the kubelet or CoreDNS."""
     extra_args: dict[str, FlagValue] = {}
+    """Additional flags, without leading dashes. A list repeats a flag, and `null` removes a default flag. They do not
+    apply to HAProxy or NGINX."""
     extra_volumes: tuple[Volume, ...] = ()
+    """Host paths to mount into the component. A volume replaces the default volume that has its name or its mount
+    path."""
     patch: dict[str, object] = {}
+    """Patch that is merged into the static pod manifest. `null` removes a key."""
     extra_envs: dict[str, str] = {}
+    """Environment variables of a control-plane component."""
 
     def flag(self, name: str, default: str = "") -> str:
         """Return the last value of a flag in `extraArgs`, or `default` if it has none."""
@@ -98,187 +118,299 @@ def arguments(flags: Mapping[str, FlagValue]) -> tuple[tuple[str, str], ...]:
 
 
 class VirtualIP(Document, frozen=True):
-    """The address held by one healthy control-plane host. `interface` defaults to the one in its network."""
+    """The address held by one healthy control-plane host."""
 
     address: str
+    """Unused IP address in the network of the control-plane hosts."""
     interface: str = ""
+    """Network interface. If empty, the one whose subnet contains the address."""
     vrid: int = 51
-    interval_ms: int = 100
+    """VRRP virtual router ID, from 1 to 255. It must be unique in the network."""
+    interval_ms: int = ADVERTISEMENT_INTERVAL_MS
+    """Advertisement interval in milliseconds: a multiple of 10, from 10 to 40950."""
     transport: Literal["unicast", "multicast"] = "unicast"
+    """How advertisements are sent."""
 
 
 class Failover(Document, frozen=True):
-    """How long a server may leave health checks unanswered. A refused connection is acted on at once.
+    """How long a server may leave health checks unanswered."""
 
-    Attributes:
-        move_after_seconds: After this time, new connections go to a server that answers, if there is one.
-        reset_after_seconds: After this time, the open connections are reset, if another server answers.
-    """
-
-    move_after_seconds: int = 3
-    reset_after_seconds: int = 10
+    move_after_seconds: int = MOVE_AFTER_S
+    """How long a server may leave health checks unanswered before new connections go to a server that answers, from 2
+    to 60. Its open connections continue."""
+    reset_after_seconds: int = RESET_AFTER_S
+    """How long a server may leave health checks unanswered before its open connections are reset, if another server
+    answers. It also limits the wait for a [slow node](../concepts/service-addresses.md#when-a-node-is-slow) with
+    Service addresses. More than `moveAfterSeconds`, and at most 300."""
 
 
 class S3(Document, frozen=True):
-    """A bucket in an S3-compatible store at the URL `endpoint`. If `region` is empty, it is detected."""
+    """A bucket in an S3-compatible store."""
 
     bucket: str
+    """Bucket name."""
     endpoint: str = "https://s3.amazonaws.com"
+    """URL of the store."""
     region: str = ""
+    """Region. If empty, the one that the store reports."""
     prefix: str = ""
+    """Prefix for object names."""
 
 
 class EtcdSnapshots(Document, frozen=True):
-    """Scheduled etcd snapshots: the interval (0 disables them), how many to keep, and an optional S3 bucket."""
+    """Scheduled etcd snapshots."""
 
     interval_hours: int = 6
+    """Hours between automatic snapshots. 0 disables them."""
     retention: int = 12
+    """Number of snapshots of each series to [keep](../concepts/data-retention.md#snapshots)."""
     s3: S3 | None = None
+    """S3-compatible store to which snapshots are also uploaded."""
 
 
 class RebootSchedule(Document, frozen=True):
-    """When hosts that require a reboot get one unattended. Without `windows` (see kubefort.model.windows), never."""
+    """When hosts that require a reboot get one unattended."""
 
     windows: tuple[str, ...] = ()
+    """Maintenance windows in which a host may start, such as `Sat,Sun 02:00-05:00`, in the coordinator's time zone.
+    Without any, the schedule is off."""
     update: bool = False
+    """Drain each host once per window and update its packages, before deciding whether to reboot it."""
     max_unavailable: int | str = 1
+    """Number or percentage of workers to reboot at the same time."""
     delete_emptydir_data: bool = False
+    """Also evict pods that use emptyDir volumes, which deletes that data."""
     reboot_timeout_minutes: int = 20
-
-
-NO_REBOOT_SCHEDULE = RebootSchedule()
-"""The default. Only this very object is left out of a document. An older agent would refuse an equal one."""
+    """How long a host may take to return, and then to become healthy."""
 
 
 class ContainerRuntime(Document, frozen=True):
-    """The source of containerd, runc and the CNI plugins. With "auto", the bundle provides what a host lacks."""
+    """The container runtime of the hosts."""
 
     source: Literal["auto", "bundle", "host"] = "auto"
+    """Source of containerd, runc and the CNI plugins. With `auto`, a host keeps its own and gets the ones that it lacks
+    from the bundle."""
 
 
 class ProvidedCA(Document, frozen=True):
-    """An existing CA, as PEM files on the coordinator host. The files are read once.
-
-    Without `keyFile` it is an external CA: you sign the CSRs that `kfctl certs csr` exports.
-    """
+    """An existing CA, as PEM files on the coordinator host."""
 
     cert_file: str
+    """PEM file on the coordinator's host with the CA certificate and its chain. It is read once."""
     key_file: str = ""
+    """PEM file with the CA key. If empty, the CA is external and you sign the CSRs."""
 
 
 class HostFile(Document, frozen=True):
-    """A file to write at `path` on the control-plane hosts, and on workers if they need it or `allHosts` is set.
-
-    Its content is `content`, or the file `source` (see kubefort.model.host_files). It is mounted into `components`, and
-    into every component whose settings contain its path.
-    """
+    """A file for the control-plane hosts, and for workers that need it. See kubefort.model.host_files."""
 
     path: str
+    """Absolute path on the hosts."""
     source: str = ""
+    """File to copy, relative to cluster.yaml. At most 256 KiB. Its content is never displayed."""
     content: str | None = None
+    """Content of the file, instead of `source`. Do not use it for secrets."""
     mode: str = "0600"
+    """Permissions, as an octal string. The owner is root."""
     components: tuple[str, ...] = ()
+    """Components that use the file although their settings do not contain its path."""
     all_hosts: bool = False
+    """Whether workers get the file even if neither the kubelet nor kube-proxy uses it."""
 
 
 class Registry(Document, frozen=True):
-    """How hosts pull from one image registry. `mirrors` are URLs. For the files, see kubefort.model.host_files."""
+    """How hosts pull from one image registry."""
 
     mirrors: tuple[str, ...] = ()
+    """URLs to try, in order, before the registry itself."""
     username: str = ""
+    """User name."""
     password_file: str = ""
+    """File with the password or token, relative to cluster.yaml."""
     ca_file: str = ""
+    """PEM file with the CA of the registry's certificate, relative to cluster.yaml."""
     insecure_skip_verify: bool = False
+    """Whether to accept any certificate."""
     plain_http: bool = False
+    """Whether the registry uses HTTP instead of HTTPS."""
 
 
 class Proxy(Document, frozen=True):
-    """The HTTP proxy of containerd and kubelet. `noProxy` extends the computed list of the cluster's own addresses."""
+    """The HTTP proxy of containerd and the kubelet."""
 
     http_proxy: str = ""
+    """URL of the proxy for HTTP requests."""
     https_proxy: str = ""
+    """URL of the proxy for HTTPS requests."""
     no_proxy: tuple[str, ...] = ()
+    """Additional hosts, domains, addresses and CIDRs that bypass the proxy."""
     username: str = ""
+    """User name."""
     password_file: str = ""
+    """File with the password, relative to cluster.yaml."""
 
 
-ROLLED_OUT: dict[str, tuple[str, ...]] = {
-    "files": (),  # and the components that use a changed file
-    "container_runtime": ("containerd",),
-    "registries": ("kubelet",),
-    "proxy": ("containerd", "kubelet"),
-    "kubelet": ("kubelet",),
-    "kubelet_serving_certificates": ("kubelet", "kube-apiserver"),
-    "kube_proxy": ("kube-proxy",),
-    "dns": ("coredns",),
-    "failover": (),  # kubefort-vip and HAProxy reload their files
-    "profile": ("kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler"),
-    "profiling": ("kube-apiserver", "kube-controller-manager", "kube-scheduler"),
-}
-"""Cluster field that `kfctl apply` changes one host at a time → the components that it restarts on each host."""
+class Setting(NamedTuple):
+    """How Kubefort treats a field of Cluster. A field without one is immutable, and only admins see it.
+
+    Attributes:
+        change: How `kfctl apply` changes it. "at-once" only records the value. "rollout" gives it to the hosts in
+            turn. "operation" needs code of its own in kubefort_coordinator.operations.apply.
+        restarts: The components that a rollout restarts on each host.
+        hint: Why the setting never changes, or what to do instead. `{}` stands for the new value.
+        on_hosts: Whether hosts get the value in their spec. If not, only the coordinator acts on it.
+        public: Whether every role sees the value in full, because it cannot hold a credential.
+        adopt: Whether `kfctl adopt --config` accepts another value than the one that it discovered.
+    """
+
+    change: Literal["never", "at-once", "rollout", "operation"] = "never"
+    restarts: tuple[str, ...] = ()
+    hint: str = "the setting is immutable"
+    on_hosts: bool = True
+    public: bool = False
+    adopt: bool = False
+
+
+_CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+_SET_ENDPOINT = "run `kfctl load-balancer set external --endpoint {}` instead, or remove the line"
+_UNREADABLE_SECRETS = "during the rollout, some API servers could not read the Secrets that others write"
 
 
 class Cluster(Document, frozen=True):
     """The complete cluster settings: the input of `kfctl init` with defaults applied.
 
-    Attributes:
-        kubernetes_version: For example v1.36.2.
-        endpoint: The control-plane endpoint as host:port, or "" until it is known.
-        load_balancer: "haproxy" and "nginx" run on each control-plane host, on `load_balancer_port`. "local" runs on
-            each worker's loopback address. "external" is managed by the operator.
-        pod_network: "routed" uses host routes. With "manifest" an add-on provides it. With "external"
-            the operator installs a network plugin.
-        components: Settings by component name. Omitted components use the defaults.
-        certificate_authorities: The CAs that the operator provides. Kubefort generates the others.
-        external_etcd: The client URLs of an external etcd. If empty, each control-plane host runs a member.
-        store: The store for the coordinator state. With "etcd", each control-plane host runs a coordinator.
-        kubelet: KubeletConfiguration fields. See kubefort.kubeadm.kubelet.
-        kubelet_serving_certificates: With "signed", the cluster CA signs them. With "verified", the API servers also
-            require that. With "unmanaged", each kubelet provides its own, as with kubeadm.
-        kube_proxy: KubeProxyConfiguration fields. `mode` may also be "none". See kubefort.kubeadm.proxy.
-        dns: With "none", Kubefort does not manage the cluster DNS.
-        trusted_keys: Public keys in PEM. If there are any, one of them must have signed each bundle and release.
-        profile: With "cis", the hosts meet the CIS Kubernetes Benchmark. See kubefort.kubeadm.hardening.
-        profiling: Whether the control plane serves /debug/pprof. The default here, like that of `encryption_at_rest`,
-            is kubeadm's. A new cluster gets the defaults of kubefort.config.loader.ClusterFile.
-        service_load_balancer: The addresses for Services of type LoadBalancer. If None, Kubefort ignores such Services.
+    The defaults of `profiling` and `encryption_at_rest` are kubeadm's here. A new cluster gets the safer ones of
+    kubefort.config.loader.ClusterFile.
     """
 
-    kubernetes_version: str
-    name: str = "kubernetes"
-    domain: str = "cluster.local"
-    endpoint: str = ""
-    vip: VirtualIP | None = None
-    load_balancer: LoadBalancer = "none"
-    load_balancer_port: int = 8443
-    failover: Failover = Failover()
-    pod_subnets: tuple[str, ...] = ("10.244.0.0/16",)
-    service_subnets: tuple[str, ...] = ("10.96.0.0/12",)
-    pod_network: Literal["routed", "manifest", "external"] = "routed"
-    pod_network_manifests: tuple[str, ...] = ()
-    container_runtime: ContainerRuntime = ContainerRuntime()
-    key_algorithm: KeyAlgorithm = "ECDSA-P256"
-    encryption_at_rest: bool = False
-    cert_sans: tuple[str, ...] = ()
-    components: dict[str, ComponentSettings] = {}
-    etcd_snapshots: EtcdSnapshots = EtcdSnapshots()
-    reboot_schedule: RebootSchedule = NO_REBOOT_SCHEDULE
+    kubernetes_version: Annotated[str, Setting(public=True, hint="run `kfctl upgrade apply {}` instead")]
+    """Kubernetes version, such as `v1.36.2`. If empty, the version of the newest bundle."""
+    name: Annotated[str, Setting(public=True)] = "kubernetes"
+    """Cluster name in kubeconfigs."""
+    domain: Annotated[str, Setting(public=True)] = "cluster.local"
+    """DNS domain of Services."""
+    endpoint: Annotated[str, Setting(public=True, hint=_SET_ENDPOINT)] = ""
+    """`HOST:PORT` of the API for clients outside the control plane. If empty, the virtual IP or the first host, on the
+    load balancer's port if there is one."""
+    vip: Annotated[VirtualIP | None, Setting(public=True)] = None
+    """[Virtual IP](../concepts/virtual-ip.md) of the API, held by one healthy control-plane host at a time.
+
+    Example: {address: 10.0.0.100}
+    """
+    load_balancer: Annotated[LoadBalancer, Setting("operation", public=True)] = "none"
+    """[Load balancer](../tasks/load-balancer.md) in front of the API servers. `haproxy` and `nginx` run on every
+    control-plane host. With `local`, HAProxy runs on each worker's loopback address. `external` is your own, at
+    `endpoint`."""
+    load_balancer_port: Annotated[int, Setting(public=True)] = 8443
+    """Port of HAProxy or NGINX, on all addresses of the control-plane hosts."""
+    failover: Annotated[Failover, Setting("rollout", public=True, adopt=True)] = Failover()
+    """When a [slow server](../concepts/virtual-ip.md#when-the-address-moves) loses its clients. A refused connection or
+    a failed host is acted on at once."""
+    pod_subnets: Annotated[tuple[str, ...], Setting(public=True, adopt=True)] = ("10.244.0.0/16",)
+    """One pod subnet, or one for each IP family. Each host gets a /24 (IPv6: /64), or less if the subnet has fewer than
+    16 of those."""
+    service_subnets: Annotated[tuple[str, ...], Setting(public=True)] = ("10.96.0.0/12",)
+    """One Service subnet, or one for each IP family."""
+    pod_network: Annotated[Literal["routed", "manifest", "external"], Setting(public=True)] = "routed"
+    """`routed` adds routes between hosts, which must share a subnet, and does not enforce NetworkPolicy. With
+    `manifest`, an add-on provides the pod network. With `external`, you install one."""
+    pod_network_manifests: Annotated[tuple[str, ...], Setting("operation", on_hosts=False)] = ()
+    """Shorthand for a first add-on named `pod-network` with these `manifests`."""
+    container_runtime: Annotated[ContainerRuntime, Setting("rollout", ("containerd",), public=True)] = (
+        ContainerRuntime()
+    )
+    """The [container runtime](../tasks/container-runtime.md) of the hosts."""
+    key_algorithm: Annotated[KeyAlgorithm, Setting(public=True, adopt=True)] = "ECDSA-P256"
+    """Algorithm of all generated keys."""
+    encryption_at_rest: Annotated[bool, Setting(public=True, hint=_UNREADABLE_SECRETS)] = False
+    """Whether Secrets are encrypted in etcd, with a key that is in the coordinator backup. The default is `false` if
+    you set the API server's `encryption-provider-config` yourself."""
+    cert_sans: Annotated[tuple[str, ...], Setting("operation", public=True, adopt=True)] = ()
+    """Additional names and IP addresses for the API server certificates."""
+    components: Annotated[dict[str, ComponentSettings], Setting("operation", adopt=True)] = {}
+    """Settings by component: `etcd`, `kube-apiserver`, `kube-controller-manager`, `kube-scheduler`, `kube-proxy`,
+    `kubelet`, `coredns`, `haproxy` or `nginx`.
+
+    Example: {kube-apiserver: {extraArgs: {audit-log-maxage: "30"},
+        extraVolumes: [{name: audit, hostPath: /var/log/audit, mountPath: /var/log/audit, readOnly: false}]}}
+    """
+    etcd_snapshots: Annotated[EtcdSnapshots, Setting("at-once", adopt=True)] = EtcdSnapshots()
+    """Automatic [etcd snapshots](../tasks/backups.md).
+
+    Example: {s3: {bucket: backups}}
+    """
+    reboot_schedule: Annotated[RebootSchedule, Setting("at-once", on_hosts=False, public=True, adopt=True)] = (
+        RebootSchedule()
+    )
+    """Unattended [reboots and package updates](../tasks/reboots.md#on-a-schedule)."""
     certificate_authorities: dict[CAName, ProvidedCA] = {}
+    """[Your own CAs](../tasks/external-ca-etcd.md), by name: `kubernetes`, `etcd` or `front-proxy`.
+
+    Example: {etcd: {certFile: /root/etcd-ca.crt}}
+    """
     external_etcd: tuple[str, ...] = ()
-    store: StoreKind = "sqlite"
-    files: tuple[HostFile, ...] = ()
-    registries: dict[str, Registry] = {}
-    proxy: Proxy | None = None
-    kubelet: dict[str, object] = {}
-    kubelet_serving_certificates: ServingCertificates = "verified"
-    kube_proxy: dict[str, object] = {}
-    dns: Literal["coredns", "none"] = "coredns"
-    etcd_cert_sans: tuple[str, ...] = ()
-    trusted_keys: tuple[str, ...] = ()
-    profile: Literal["none", "cis"] = "none"
-    profiling: bool = True
-    addons: tuple[Addon, ...] = ()
-    service_load_balancer: ServiceLoadBalancer | None = None
+    """Client URLs of an etcd cluster that you run. Requires `certificateAuthorities.etcd`.
+
+    Example: ["https://10.0.0.21:2379", "https://10.0.0.22:2379", "https://10.0.0.23:2379"]
+    """
+    store: Annotated[StoreKind, Setting("operation", on_hosts=False, public=True)] = "sqlite"
+    """Store for the coordinator state. `etcd` runs [three coordinators](../tasks/three-coordinators.md)."""
+    files: Annotated[tuple[HostFile, ...], Setting("rollout")] = ()
+    """[Files](../tasks/files.md) to write on the hosts and mount into components.
+
+    Example: [{path: /etc/kubernetes/audit-policy.yaml, source: audit-policy.yaml}]
+    """
+    registries: Annotated[dict[str, Registry], Setting("rollout", ("kubelet",))] = {}
+    """[Image registries](../tasks/registries-and-proxy.md), by host and optional port. `_default` sets mirrors for all
+    others.
+
+    Example: {docker.io: {mirrors: ["https://mirror.example.org"]}}
+    """
+    proxy: Annotated[Proxy | None, Setting("rollout", ("containerd", "kubelet"))] = None
+    """[HTTP proxy](../tasks/registries-and-proxy.md#use-an-http-proxy) of containerd and the kubelet.
+
+    Example: {httpsProxy: "http://proxy.example.org:3128", noProxy: [.example.org]}
+    """
+    kubelet: Annotated[dict[str, object], Setting("rollout", ("kubelet",), adopt=True)] = {}
+    """Any [KubeletConfiguration field](../tasks/kubelet.md). `null` removes a default. Kubefort's defaults add graceful
+    node shutdown and a reservation for the system that depends on the size of the host.
+
+    Example: {maxPods: 200, failSwapOn: false}
+    """
+    kubelet_serving_certificates: Annotated[
+        ServingCertificates, Setting("rollout", ("kubelet", "kube-apiserver"), public=True)
+    ] = "verified"
+    """The kubelets' [serving certificates](../tasks/kubelet.md#serving-certificates). With `signed`, the cluster CA
+    signs them. With `verified`, the API servers also verify them. With `unmanaged`, each kubelet provides its own, as
+    with kubeadm."""
+    kube_proxy: Annotated[dict[str, object], Setting("rollout", ("kube-proxy",))] = {}
+    """Any [KubeProxyConfiguration field](../tasks/kube-proxy.md). `mode` is `iptables`, `nftables`, `ipvs` or `none`.
+
+    Example: {mode: nftables}
+    """
+    dns: Annotated[Literal["coredns", "none"], Setting("rollout", ("coredns",), public=True)] = "coredns"
+    """Cluster DNS. With `none`, you install your own."""
+    etcd_cert_sans: Annotated[tuple[str, ...], Setting(public=True, adopt=True)] = ()
+    """Additional names and IP addresses for etcd's server and peer certificates."""
+    trusted_keys: Annotated[tuple[str, ...], Setting("at-once", on_hosts=False, public=True, adopt=True)] = ()
+    """Public keys in PEM. If there are any, bundles and self-upgrade packages must be [signed](../tasks/signing.md)
+    with one of them."""
+    profile: Annotated[Literal["none", "cis"], Setting("rollout", ("kubelet", *_CONTROL_PLANE), public=True)] = "none"
+    """With `cis`, the hosts meet the [CIS Kubernetes Benchmark](cis.md)."""
+    profiling: Annotated[bool, Setting("rollout", _CONTROL_PLANE, public=True)] = True
+    """Whether the API server, the controller manager and the scheduler serve `/debug/pprof`. Always off with `profile:
+    cis`."""
+    addons: Annotated[tuple[Addon, ...], Setting("operation", on_hosts=False)] = ()
+    """[Add-ons](../tasks/addons.md): manifests and Helm charts, which are installed in order. `kfctl apply` removes an
+    add-on that you delete from the list.
+
+    Example: [{name: web, chart: {repository: "https://charts.example.org", name: web, version: 1.2.3}}]
+    """
+    service_load_balancer: Annotated[ServiceLoadBalancer | None, Setting("operation", public=True)] = None
+    """[Addresses for Services](../tasks/service-addresses.md) of type LoadBalancer.
+
+    Example: {addresses: [10.0.0.200-10.0.0.220]}
+    """
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:
@@ -295,3 +427,10 @@ class Cluster(Document, frozen=True):
     def component(self, name: str) -> ComponentSettings:
         """Return the settings of a component, or the defaults if it has none."""
         return self.components.get(name) or ComponentSettings()
+
+
+SETTINGS: dict[str, Setting] = {
+    name: getattr(hint, "__metadata__", [Setting()])[0]
+    for name, hint in get_type_hints(Cluster, include_extras=True).items()
+}
+"""Field of Cluster → its declaration."""

@@ -7,11 +7,9 @@ from typing import Literal
 from kubefort.model.cluster import (
     Cluster,
     ComponentSettings,
-    EtcdSnapshots,
     HostEntry,
     HostKubelet,
     LoadBalancer,
-    RebootSchedule,
     RunMode,
     StoreKind,
     Taint,
@@ -97,24 +95,18 @@ class ConfigureArguments(Document, frozen=True):
         run_modes: The run modes of hosts that join later, by component name.
         cert_sans: Additional SANs for the API server certificates.
         nodes: Label and taint changes by host name.
-        snapshots: The new etcd snapshot settings, or None to keep the current ones.
         hosts: All hosts in rollout order. Set by the coordinator.
-        fields: New values, as JSON data, of the fields in kubefort.model.cluster.ROLLED_OUT.
+        fields: New values, as JSON data, of the fields of Cluster that change "at-once" or in a "rollout".
         kubelets: New kubelet settings of single hosts, by host name.
-        trusted_keys: The new keys for signed bundles and packages, or None to keep the current ones.
-        reboot_schedule: The new reboot schedule, or None to keep the current one.
     """
 
     components: dict[str, ComponentSettings] = {}
     run_modes: dict[str, RunMode] = {}
     cert_sans: tuple[str, ...] = ()
     nodes: dict[str, NodeChange] = {}
-    snapshots: EtcdSnapshots | None = None
     hosts: tuple[str, ...] = ()
     fields: dict[str, object] = {}
     kubelets: dict[str, HostKubelet] = {}
-    trusted_keys: tuple[str, ...] | None = None
-    reboot_schedule: RebootSchedule | None = None
 
 
 class ApplyArguments(Document, frozen=True):

@@ -22,24 +22,22 @@ MAX_POOL = 4096
 
 
 class ServiceLoadBalancer(Document, frozen=True):
-    """The pool of addresses for Services of type LoadBalancer.
-
-    Attributes:
-        addresses: Ranges (first-last), CIDRs and single addresses, of either IP family.
-        vrid: Identifies this cluster's Service advertisements on the network.
-        interface: The interface that gets the addresses. It defaults to the one in their network.
-        load_balancer_class: Services with this `spec.loadBalancerClass` are served.
-        require_class: Whether Services without a class are left to another load balancer.
-        node_grace_seconds: How long a Node that is not Ready keeps its addresses, and how long it must be Ready again
-            before it gets more.
-    """
+    """The pool of addresses for Services of type LoadBalancer."""
 
     addresses: tuple[str, ...]
+    """Unused addresses in the network of the nodes: ranges (`FIRST-LAST`), CIDRs or single addresses, of either IP
+    family. At most 4096 addresses."""
     vrid: int = 52
+    """Virtual router ID of the advertisements, from 1 to 255. It must differ from `vip.vrid`."""
     interface: str = ""
+    """Network interface. If empty, the one whose subnet contains the address."""
     load_balancer_class: str = DEFAULT_CLASS
+    """The `spec.loadBalancerClass` that Kubefort serves."""
     require_class: bool = False
+    """Whether Services without a class are left to another load balancer."""
     node_grace_seconds: int = 60
+    """How long a node that is not Ready keeps its addresses, and how long it must be Ready again before it gets more.
+    From 0 to 3600. A node that is down loses its addresses at once."""
 
 
 class ServiceAddress(Document, frozen=True):

@@ -16,6 +16,9 @@ from kubefort.errors import InvalidInput
 
 CONFIG_PATH = Path("/etc/kubefort/vip.json")
 SOCKET_PATH = Path("/run/kubefort-vip/vip.sock")
+ADVERTISEMENT_INTERVAL_MS = 100
+MOVE_AFTER_S, RESET_AFTER_S = 3, 10
+"""The defaults of `vip.intervalMs` and `failover` in cluster.yaml. kubefort-vip does not import the cluster's model."""
 CONNECTIONS_PORT = 7445
 """The UDP port on which the holder of the virtual IP tells the backups its connections."""
 
@@ -95,8 +98,8 @@ class VipHealth(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     retry_timeout_ms: int = 10_000
     rise: int = 2
     fall: int = 2
-    move_after_s: float = 3.0
-    reset_after_s: float = 10.0
+    move_after_s: float = MOVE_AFTER_S
+    reset_after_s: float = RESET_AFTER_S
     etcd: tuple[str, int] | None = None
 
     def __post_init__(self) -> None:
@@ -161,7 +164,7 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     priority: int
     source: str
     peers: tuple[str, ...] = ()
-    interval_ms: int = 100
+    interval_ms: int = ADVERTISEMENT_INTERVAL_MS
     version: Literal[2, 3] = 3
     preempt: bool = False
     preempt_delay_s: float = 0.0

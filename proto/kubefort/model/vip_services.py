@@ -59,10 +59,10 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     auth: vip.VipAuth
     addresses: tuple[SharedAddress, ...]
     second_address: str = ""
-    interval_ms: int = 100
+    interval_ms: int = vip.ADVERTISEMENT_INTERVAL_MS
     drain_s: float = 30.0
     preempt_delay_s: float = 5.0
-    unresponsive_s: float = 10.0
+    unresponsive_s: float = vip.RESET_AFTER_S
 
     def __post_init__(self) -> None:
         _require_interface(self.interface)

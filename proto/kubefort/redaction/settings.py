@@ -7,17 +7,9 @@ import re
 from msgspec.structs import replace
 
 from kubefort.kubeadm.names import PORTS
-from kubefort.model.cluster import Cluster, ComponentSettings, ProvidedCA
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, ProvidedCA
 
 HIDDEN = "(hidden)"
-
-PUBLIC_SETTINGS = frozenset({
-    "kubernetes_version", "name", "domain", "endpoint", "vip", "load_balancer", "load_balancer_port", "pod_subnets",
-    "service_subnets", "pod_network", "container_runtime", "key_algorithm", "encryption_at_rest", "cert_sans", "store",
-    "kubelet_serving_certificates", "dns", "etcd_cert_sans", "profile", "profiling", "trusted_keys", "reboot_schedule",
-    "service_load_balancer", "failover",
-})  # fmt: skip
-"""The fields of Cluster that every role sees in full. A new field is hidden until it is listed here."""
 
 SECRET_KEYS = frozenset(
     {"extraArgs", "extraEnvs", "patch", "content", "kubeletExtraArgs", "flags", "username", "command"}
@@ -31,7 +23,7 @@ def public_settings(cluster: Cluster) -> Cluster:
     snapshots = cluster.etcd_snapshots
     s3 = snapshots.s3 and replace(snapshots.s3, endpoint=URL_SECRET.sub(HIDDEN, snapshots.s3.endpoint))
     return Cluster(
-        **{name: getattr(cluster, name) for name in cluster.__struct_fields__ if name in PUBLIC_SETTINGS},
+        **{name: getattr(cluster, name) for name, setting in SETTINGS.items() if setting.public},
         components={name: ComponentSettings(each.run_mode) for name, each in cluster.components.items()},
         etcd_snapshots=replace(snapshots, s3=s3),
         certificate_authorities={

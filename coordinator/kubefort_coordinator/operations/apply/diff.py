@@ -9,6 +9,7 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
+from typing import Any
 
 import msgspec
 from kubefort.config.loader import ClusterFile, Named
@@ -16,11 +17,10 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, components_of
 from kubefort.model.cluster import (
     CONTROL_PLANE,
-    ROLLED_OUT,
+    SETTINGS,
     Cluster,
     ComponentSettings,
     HostEntry,
-    HostFile,
     HostKubelet,
     RunMode,
     StoreKind,
@@ -40,30 +40,6 @@ from kubefort.system import signatures
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
 
-CHANGEABLE = {
-    "components",
-    "cert_sans",
-    "etcd_snapshots",
-    "load_balancer",
-    "store",
-    "trusted_keys",
-    "reboot_schedule",
-    "service_load_balancer",
-    "addons",
-    "pod_network_manifests",
-    *ROLLED_OUT,
-}
-"""Settings that can be changed on a running cluster."""
-
-INSTEAD = {
-    "kubernetes_version": "run `kfctl upgrade apply {}` instead",
-    "endpoint": "run `kfctl load-balancer set external --endpoint {}` instead, or remove the line",
-}
-"""Settings that another command changes → the hint that names that command."""
-
-REASONS = {"encryption_at_rest": "during the rollout, some API servers could not read the Secrets that others write"}
-"""Why a setting is immutable."""
-
 HIDDEN = "(hidden)"
 
 
@@ -81,12 +57,15 @@ class Changes:
         return old != new
 
     def note_each(self, path: str, old: object, new: object) -> None:
-        """Add a line for each value that differs, descending into mappings that exist on both sides."""
-        if isinstance(old, dict) and isinstance(new, dict):
+        """Add a line for each value that differs, descending into what exists on both sides."""
+        if isinstance(old, Document) and isinstance(new, Document):
+            for each in msgspec.structs.fields(old):
+                self.note_each(f"{path}.{each.encode_name}", getattr(old, each.name), getattr(new, each.name))
+        elif isinstance(old, dict) and isinstance(new, dict):
             for key in {**old, **new}:
                 self.note_each(f"{path}.{key}", old.get(key), new.get(key))
         else:
-            self.note(path, old, new)
+            self.note(path, msgspec.to_builtins(old), msgspec.to_builtins(new))
 
 
 def changes(
@@ -112,13 +91,11 @@ def changes(
 def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
     """Yield an error for each immutable setting that the file changes."""
     external = file.load_balancer == "external" and "loadBalancer" in named
-    for setting in msgspec.structs.fields(Cluster):
-        old, new = getattr(cluster, setting.name), getattr(file, setting.name)
-        omitted = setting.encode_name not in named or (setting.name in INSTEAD and not new)
-        if setting.name in CHANGEABLE or omitted or old == new or (setting.name == "endpoint" and external):
-            continue
-        instead = (INSTEAD | REASONS).get(setting.name, "the setting is immutable").format(new)
-        yield f"cannot change {setting.encode_name} from {_short(old)} to {_short(new)}: {instead}"
+    for each in msgspec.structs.fields(Cluster):
+        setting, old, new = SETTINGS[each.name], getattr(cluster, each.name), getattr(file, each.name)
+        omitted = each.encode_name not in named or (each.name in ("kubernetes_version", "endpoint") and not new)
+        if setting.change == "never" and not omitted and old != new and not (each.name == "endpoint" and external):
+            yield f"cannot change {each.encode_name} from {_short(old)} to {_short(new)}: {setting.hint.format(new)}"
 
 
 def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[str]:
@@ -189,38 +166,22 @@ def _configure(
     names = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
     found.differences += [f"certSans: add {name}" for name in names]
     nodes = dict(_nodes(found, members, file, named))
-    before, after = cluster.etcd_snapshots, file.etcd_snapshots
-    snapshots = after if "etcdSnapshots" in named and found.note("etcdSnapshots", before, after) else None
     fields = dict(_fields(found, cluster, members, file, named))
     kubelets = dict(_kubelets(found, members, file, named))
-    signers = ([signatures.fingerprint(key) for key in each.trusted_keys] for each in (cluster, file))
-    keys = file.trusted_keys if "trustedKeys" in named and found.note("trustedKeys", *signers) else None
-    schedules = cluster.reboot_schedule, file.reboot_schedule
-    reboots = schedules[1] if "rebootSchedule" in named and found.note("rebootSchedule", *schedules) else None
-    if components or modes or names or nodes or snapshots or reboots or fields or kubelets or keys is not None:
-        arguments = ConfigureArguments(
-            components,
-            modes,
-            names,
-            nodes,
-            snapshots,
-            fields=fields,
-            kubelets=kubelets,
-            trusted_keys=keys,
-            reboot_schedule=reboots,
-        )
+    arguments = ConfigureArguments(components, modes, names, nodes, fields=fields, kubelets=kubelets)
+    if arguments != ConfigureArguments():
         found.operations.append(("configure", arguments))
 
 
 def _fields(
     found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
 ) -> Iterator[tuple[str, object]]:
-    """Yield the name and new value of each rolled-out field that changes, or whose last change was interrupted."""
+    """Yield the name and new value of each field that changes, or whose last change was interrupted."""
     for each in msgspec.structs.fields(Cluster):
-        if each.name in ROLLED_OUT:
+        if SETTINGS[each.name].change in ("at-once", "rollout"):
             old = getattr(cluster, each.name)
             new = getattr(file, each.name) if each.encode_name in named else old
-            found.note_each(each.encode_name, _by_name(old), _by_name(new))
+            found.note_each(each.encode_name, _displayed(each.name, old), _displayed(each.name, new))
             unfinished = any(each.name in host.fields for host in members)
             if unfinished:
                 found.differences.append(f"{each.encode_name}: finish an interrupted change")
@@ -228,16 +189,18 @@ def _fields(
                 yield each.name, json.loads(msgspec.json.encode(new))
 
 
-def _by_name(value: object) -> object:
-    """Return a value as JSON data, with files as a mapping from their path, and a digest in place of their content."""
-    if isinstance(value, tuple) and all(isinstance(each, HostFile) for each in value):
-        value = {
+def _displayed(name: str, value: Any) -> object:
+    """Return a setting with digests in place of keys and file contents, and with files as a mapping from their path."""
+    if name == "trusted_keys":
+        return [signatures.fingerprint(key) for key in value]
+    if name == "files":
+        return {
             each.path: msgspec.structs.replace(each, content=f"sha256:{sha256(each.content.encode()).hexdigest()[:12]}")
             if each.content
             else each
             for each in value
         }
-    return msgspec.to_builtins(value)
+    return value
 
 
 def _nodes(
@@ -284,7 +247,7 @@ def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, 
 def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
     old, new = cluster.service_load_balancer, file.service_load_balancer
     if "serviceLoadBalancer" in named and old != new:
-        found.note_each("serviceLoadBalancer", _by_name(old), _by_name(new))
+        found.note_each("serviceLoadBalancer", old, new)
         found.operations.append(("service-pool", ServicePoolArguments(new)))
 
 

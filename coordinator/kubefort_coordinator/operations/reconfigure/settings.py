@@ -11,7 +11,7 @@ from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import ROLLED_OUT, Cluster, HostKubelet
+from kubefort.model.cluster import SETTINGS, Cluster, HostKubelet
 from kubefort.model.operation import ConfigureArguments, LabelArguments
 from kubefort.model.removed_flags import unknown
 
@@ -53,6 +53,7 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
 
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))  # `begin` records the others
     recorded = arguments.components or arguments.run_modes or arguments.fields
     record = RecordSettings(components=arguments.components, run_modes=arguments.run_modes, fields=arguments.fields)
     at_once = _without_restart(arguments, coordinator)
@@ -68,6 +69,10 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
         *(() if only_files else (ApplyObjects(),)),  # no object describes the files
         *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
     )
+
+
+def _fields(arguments: ConfigureArguments, change: str) -> dict[str, object]:
+    return {name: value for name, value in arguments.fields.items() if SETTINGS[name].change == change}
 
 
 def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) -> dict[str, None]:
@@ -94,7 +99,7 @@ def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) ->
 def _affected(arguments: ConfigureArguments) -> set[str]:
     """Return the components that may restart. It depends only on the arguments, so a resumed plan is the same."""
     files = CONTROL_PLANE_COMPONENTS if "files" in arguments.fields else ()
-    return {*arguments.components, *files, *(name for field in arguments.fields for name in ROLLED_OUT.get(field, ()))}
+    return {*arguments.components, *files, *(name for field in arguments.fields for name in SETTINGS[field].restarts)}
 
 
 def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
@@ -114,10 +119,7 @@ def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str
 def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
     changed = with_fields(changed, arguments.fields)
-    names, snapshots = (*cluster.cert_sans, *arguments.cert_sans), arguments.snapshots or cluster.etcd_snapshots
-    keys = cluster.trusted_keys if arguments.trusted_keys is None else arguments.trusted_keys
-    changed = msgspec.structs.replace(changed, reboot_schedule=arguments.reboot_schedule or cluster.reboot_schedule)
-    return msgspec.structs.replace(changed, cert_sans=names, etcd_snapshots=snapshots, trusted_keys=keys)
+    return msgspec.structs.replace(changed, cert_sans=(*cluster.cert_sans, *arguments.cert_sans))
 
 
 def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
@@ -152,21 +154,8 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     stored_files.require(coordinator, with_fields(coordinator.records.require_cluster().cluster, arguments.fields))
     restart.request_restart(coordinator, *arguments.components)
-    if arguments.snapshots is not None:
-        cluster = coordinator.records.require_cluster().cluster
-        coordinator.publisher.update_cluster(
-            cluster=msgspec.structs.replace(cluster, etcd_snapshots=arguments.snapshots)
-        )
-    if arguments.reboot_schedule is not None:
-        cluster = coordinator.records.require_cluster().cluster
-        coordinator.publisher.update_cluster(
-            cluster=msgspec.structs.replace(cluster, reboot_schedule=arguments.reboot_schedule)
-        )
-    if arguments.trusted_keys is not None:
-        cluster = coordinator.records.require_cluster().cluster
-        coordinator.publisher.update_cluster(
-            cluster=msgspec.structs.replace(cluster, trusted_keys=arguments.trusted_keys)
-        )
+    if fields := _fields(arguments, "at-once"):
+        coordinator.publisher.update_cluster(cluster=with_fields(coordinator.records.require_cluster().cluster, fields))
 
 
 def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -182,14 +171,10 @@ def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[s
 
 
 def title(arguments: ConfigureArguments) -> str:
+    fields = (each.encode_name for each in msgspec.structs.fields(Cluster) if each.name in arguments.fields)
     what = [
-        *dict.fromkeys(
-            (*arguments.components, *arguments.run_modes, *arguments.fields, *arguments.nodes, *arguments.kubelets)
-        )
+        *dict.fromkeys((*arguments.components, *arguments.run_modes, *fields, *arguments.nodes, *arguments.kubelets))
     ]
-    what += ["etcd snapshots"] if arguments.snapshots else []
-    what += ["the reboot schedule"] if arguments.reboot_schedule else []
-    what += ["trusted keys"] if arguments.trusted_keys is not None else []
     return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
 
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import host_files
-from kubefort.model.cluster import ROLLED_OUT, Cluster, ComponentSettings, HostKubelet, RunMode
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 
 from kubefort_coordinator.cluster import stored_files
 from kubefort_coordinator.cluster.health import host_health
@@ -89,7 +89,8 @@ class RestartWithSettings(_ChangeSettings):
 def restarted_by(old: Cluster, new: Cluster) -> set[str]:
     """Return the components that must restart on a host whose settings change from `old` to `new`."""
     names = {name for name in (*old.components, *new.components) if old.component(name) != new.component(name)}
-    names.update(name for each, some in ROLLED_OUT.items() if getattr(old, each) != getattr(new, each) for name in some)
+    changed = (setting for name, setting in SETTINGS.items() if getattr(old, name) != getattr(new, name))
+    names.update(name for setting in changed for name in setting.restarts)
     return names.union(*(host_files.users(each, file) for each in (old, new) for file in {*old.files} ^ {*new.files}))
 
 

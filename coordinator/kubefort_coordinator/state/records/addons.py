@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kubefort.model.addons import TIMEOUT_S
 from kubefort.model.document import Document
 
 
@@ -61,7 +62,7 @@ class AddonRecord(Document, frozen=True):
     chart: tuple[str, str] = ("", "")
     release: Release | None = None
     position: int = 0
-    timeout_seconds: int = 300
+    timeout_seconds: int = TIMEOUT_S
     from_backup: bool = False
 
     @property

@@ -35,7 +35,7 @@ async def do(running: Running, kind: str, arguments: object) -> OperationState:
 
 async def use(running: Running, store: S3, keys: str = KEYS) -> None:
     (running.world.coordinator.directory / "s3-credentials").write_text(keys)
-    change = ConfigureArguments(snapshots=EtcdSnapshots(retention=2, s3=store))
+    change = ConfigureArguments(fields={"etcd_snapshots": EtcdSnapshots(retention=2, s3=store)})
     assert (await do(running, "configure", change)).status == "succeeded"
 
 

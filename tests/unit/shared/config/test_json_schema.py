@@ -9,7 +9,7 @@ import pytest
 from jsonschema import Draft202012Validator
 from kubefort.config import loader, schema_check, strict_yaml
 from kubefort.config.loader import ClusterFile
-from kubefort.config.template import DEFAULTS
+from kubefort.config.template import defaults
 
 from tests.support.cluster_file import HEAD, SHAPES
 from tests.support.paths import REPOSITORY
@@ -52,7 +52,7 @@ def example() -> str:
     return found[1]
 
 
-@pytest.mark.parametrize("text", [DEFAULTS, example(), HEAD + EVERYTHING, HEAD])
+@pytest.mark.parametrize("text", [defaults(), example(), HEAD + EVERYTHING, HEAD])
 def test_schema_accepts_valid_files(text: str) -> None:
     assert loader.problems(text, "c.yaml")[1] == []
     assert list(SCHEMA.iter_errors(strict_yaml.parse(text, "c.yaml").data)) == []

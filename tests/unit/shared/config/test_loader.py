@@ -4,9 +4,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.config import kubectl_yaml, loader, strict_yaml
+from kubefort.config import fields, kubectl_yaml, loader, strict_yaml
 from kubefort.config.loader import ClusterFile
-from kubefort.config.template import DEFAULTS
+from kubefort.config.template import defaults
 from kubefort.errors import InvalidInput
 
 from tests.support.cluster_file import HEAD, SHAPES
@@ -110,23 +110,21 @@ def test_strings_stay_strings_in_the_files_that_are_written() -> None:
 
 
 def test_template_lists_every_setting_with_its_default() -> None:
-    file, wrong, warnings = loader.problems(DEFAULTS, "defaults")
+    file, wrong, warnings = loader.problems(defaults(), "defaults")
     assert file == ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     assert (wrong, warnings) == ([], [])
-    keys = {line.split(":")[0] for line in DEFAULTS.splitlines() if line and line[0].isalpha()}
+    keys = {line.split(":")[0] for line in defaults().splitlines() if line and line[0].isalpha()}
     assert keys == {field.encode_name for field in msgspec.structs.fields(ClusterFile)}
 
 
 def test_the_commented_examples_in_the_defaults_are_valid() -> None:
-    lines = DEFAULTS.splitlines()
-    dropped = ("vip: null", "components: {}", "hosts: []")
-    examples = ("# vip:", "# components:", "# hosts:")
+    lines = defaults().splitlines()
+    examples = tuple(f"{each.key}:" for each in fields.declared(ClusterFile) if each.example)
     text, inside = [], False
     for line in lines:
-        if line in dropped:
-            continue
-        inside = line.startswith(examples) or (inside and line.startswith("#  "))
-        text.append(line.removeprefix("# ") if inside else line)
+        inside = line.startswith(examples) or (inside and line != "")
+        if not inside or line.startswith("#"):
+            text.append(line.removeprefix("# ") if inside else line)
     file, wrong, _ = loader.problems("\n".join(text), "examples")
     assert wrong == []
     assert file is not None

@@ -247,7 +247,7 @@ async def test_the_schedule_needs_a_window_and_health_and_never_loops(running: R
     coordinator, now = running.world.coordinator, 1_800_000_000.0
     coordinator.clock = lambda: now
     assert await due(coordinator) is None
-    schedule = ConfigureArguments(reboot_schedule=RebootSchedule(("00:00-00:00",)))
+    schedule = ConfigureArguments(fields={"reboot_schedule": RebootSchedule(("00:00-00:00",))})
     assert (await running.end((await running.start("configure", schedule)).id)).status == "succeeded"
     assert coordinator.publisher.spec("cp-1").cluster.reboot_schedule == RebootSchedule()
     running.fakes.kubernetes.not_ready = "no network"
@@ -266,7 +266,7 @@ async def test_the_schedule_needs_a_window_and_health_and_never_loops(running: R
     await until_idle()
     assert hosts.log == ["reboot w-1", "reboot w-2"]
 
-    schedule = ConfigureArguments(reboot_schedule=RebootSchedule(("00:00-00:00",), update=True))
+    schedule = ConfigureArguments(fields={"reboot_schedule": RebootSchedule(("00:00-00:00",), update=True)})
     await running.end((await running.start("configure", schedule)).id)
     hosts.after_update["w-1"] = "kernel"
     await until_idle()
@@ -282,7 +282,7 @@ async def test_the_schedule_reboots_a_pinned_host_only_for_a_new_reason(running:
     hosts = await machines(running, SMALL, w_1="kernel-a kernel-b")
     coordinator, now = running.world.coordinator, 1_800_000_000.0
     coordinator.clock = lambda: now
-    schedule = ConfigureArguments(reboot_schedule=RebootSchedule(("00:00-00:00",)))
+    schedule = ConfigureArguments(fields={"reboot_schedule": RebootSchedule(("00:00-00:00",))})
     await running.end((await running.start("configure", schedule)).id)
     hosts.after_boot["w-1"] = "kernel-a kernel-b"
     for required, reboots in (("kernel-a kernel-b", 1), ("kernel-b", 1), ("kernel-b glibc", 2)):

@@ -178,3 +178,9 @@ def test_values_of_environment_variables_are_not_shown() -> None:
     patch = {"spec": {"containers": [{"name": "etcd", "env": [{"name": "SECOND", "value": "hunter2"}]}]}}
     shown = " ".join(found(**components(etcd={"extraEnvs": {"FIRST": "hunter2"}, "patch": patch})).differences)
     assert ("FIRST" in shown, "SECOND" in shown, "hunter2" in shown) == (True, True, False)
+
+
+def test_a_difference_inside_a_setting_shows_the_default_that_it_replaces() -> None:
+    changed = found(etcdSnapshots={"retention": 2})
+    assert changed.differences == ["etcdSnapshots.retention: 12 -> 2"]
+    assert changed.operations == [configured(fields={"etcd_snapshots": {"retention": 2}})]

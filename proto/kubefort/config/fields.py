@@ -1,0 +1,70 @@
+"""Read the declarations of cluster.yaml's fields, for the template, the JSON Schema and the reference page.
+
+A field's description is the docstring below it. Python does not keep those, so they are read from the source.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import itertools
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import msgspec
+from msgspec.inspect import DictType, StructType, Type, UnionType, VarTupleType
+
+
+@dataclass(frozen=True)
+class Field:
+    """A field as cluster.yaml spells it. `description` is one line of Markdown, and `example` is YAML or ""."""
+
+    name: str
+    key: str
+    description: str
+    example: str
+
+    @property
+    def plain_description(self) -> str:
+        return re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", self.description)
+
+
+@functools.cache
+def declared(kind: type[msgspec.Struct]) -> tuple[Field, ...]:
+    """Return the fields of `kind`: the required ones, then the others, as declared. Each must have a docstring."""
+    texts: dict[str, str] = {}
+    for base in reversed(kind.__mro__):
+        if inspect.get_annotations(base):
+            texts |= _docstrings(base)
+    fields = {each.name: each for each in msgspec.structs.fields(kind)}
+    if missing := fields.keys() - texts.keys():
+        raise TypeError(f"{kind.__name__} has no docstring below {', '.join(sorted(missing))}")
+    parts = {name: " ".join(text.split()).partition(" Example: ") for name, text in texts.items()}
+    order = sorted(texts, key=lambda name: not fields[name].required)
+    return tuple(Field(name, fields[name].encode_name, parts[name][0], parts[name][2]) for name in order)
+
+
+def _docstrings(kind: type) -> Iterator[tuple[str, str]]:
+    (definition,) = ast.parse(inspect.getsource(kind)).body
+    for pair in itertools.pairwise(ast.iter_child_nodes(definition)):
+        match pair:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                yield name, text
+
+
+def objects(kind: Type, path: str = "") -> Iterator[tuple[str, StructType]]:
+    """Yield every object in `kind` with its path, such as `hosts[].taints[]`."""
+    match kind:
+        case StructType(fields=fields):
+            yield path, kind
+            for field in fields:
+                yield from objects(field.type, f"{path}.{field.encode_name}".removeprefix("."))
+        case VarTupleType(item_type=item):
+            yield from objects(item, f"{path}[]")
+        case DictType(value_type=value):
+            yield from objects(value, f"{path}.NAME")
+        case UnionType(types=types):
+            for each in types:
+                yield from objects(each, path)
