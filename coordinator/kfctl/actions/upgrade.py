@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 import click
@@ -16,8 +15,6 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.operation import (
     ComponentUpgradeArguments,
-    DrainSettings,
-    GateSettings,
     OperationState,
     UpgradableComponent,
     UpgradeArguments,
@@ -25,6 +22,7 @@ from kubefort.model.operation import (
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.versions import Version, parse
 from kubefort.system import paths
+from msgspec.structs import replace
 
 from kfctl.actions.bundles import add as add_bundle
 from kfctl.actions.operation import follow_queue
@@ -43,25 +41,6 @@ SYMBOLS = {"pending": "·", "running": "▶", "done": "✔", "failed": "✘"}
 def members(overview: Overview) -> list[HostOverview]:
     """Return the hosts that an upgrade applies to."""
     return [host for host in overview.hosts if host.stage == "node"]
-
-
-@dataclass(frozen=True)
-class UpgradeOptions:
-    """Rollout options. `groups` holds the names or patterns of workers in rollout order, canaries first."""
-
-    max_unavailable: str = "1"
-    drain: DrainSettings = field(default_factory=DrainSettings)
-    gate: GateSettings = field(default_factory=GateSettings)
-    groups: tuple[tuple[str, ...], ...] = ()
-    skip_unreachable: bool = False
-    bandwidth: int = 0
-    ignored_checks: tuple[str, ...] = ()
-
-    def arguments(self, version: str, *, rollback: bool = False) -> UpgradeArguments:
-        """Return the request to upgrade all hosts to `version`."""
-        return UpgradeArguments(
-            version, rollback=rollback, **{each.name: getattr(self, each.name) for each in fields(self)}
-        )
 
 
 def _newest(overview: Overview) -> OperationState | None:
@@ -103,7 +82,7 @@ async def _start(
 
 
 async def show_plan(
-    config: Path, version: str, options: UpgradeOptions, output: Output, *, multi_minor: bool = False
+    config: Path, version: str, options: UpgradeArguments, output: Output, *, multi_minor: bool = False
 ) -> bool:
     """Print the upgrade plan and return whether there is work to do. With several minors, list the first's steps."""
     async with connect(config) as client:
@@ -130,7 +109,7 @@ async def show_plan(
             else:
                 click.echo(f"The cluster is already at {current}. Nothing to do.")
             return False
-        request = options.arguments(normalize_version(version))
+        request = replace(options, version=normalize_version(version))
         operation, *later = await _start(client, request, multi_minor=multi_minor, dry_run=True)
         overview = await _with_all_phases(client, overview)
     print_plan(overview, request, operation, output, later)
@@ -200,7 +179,7 @@ def _grouped(hosts: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
 async def _with_all_phases(client: Client, overview: Overview) -> Overview:
     """Return the overview with complete upgrades instead of their summaries."""
     operations = [await client.whole(each) if each.kind in KINDS else each for each in overview.operations]
-    return msgspec.structs.replace(overview, operations=tuple(operations))
+    return replace(overview, operations=tuple(operations))
 
 
 def durations(overview: Overview) -> dict[str, float]:
@@ -221,13 +200,13 @@ async def needing_download(config: Path, version: str) -> tuple[Cluster, str] | 
         return None
     if rules.blocker(parse(cluster.kubernetes_version), parse(version)):
         return None
-    return msgspec.structs.replace(cluster, kubernetes_version=version), cluster.kubernetes_version
+    return replace(cluster, kubernetes_version=version), cluster.kubernetes_version
 
 
 async def apply(
     config: Path,
     version: str,
-    options: UpgradeOptions,
+    options: UpgradeArguments,
     directories: tuple[Path, ...],
     timeout: float,
     output: Output,
@@ -239,22 +218,22 @@ async def apply(
         for directory in directories:
             await add_bundle(client, directory)
         await _start_and_follow(
-            client, options.arguments(normalize_version(version)), timeout, output, multi_minor=multi_minor
+            client, replace(options, version=normalize_version(version)), timeout, output, multi_minor=multi_minor
         )
 
 
 async def of_component(
-    config: Path, component: UpgradableComponent, version: str, options: UpgradeOptions, directories: tuple[Path, ...]
+    config: Path, component: UpgradableComponent, version: str, options: UpgradeArguments, directories: tuple[Path, ...]
 ) -> ComponentUpgradeArguments:
     """Add the bundles in `directories`, and return the request to upgrade one component."""
     async with connect(config) as client:
         for directory in directories:
             await add_bundle(client, directory)
-        rollout = options.arguments(version if component == "containerd" else normalize_version(version))
+        rollout = replace(options, version=version if component == "containerd" else normalize_version(version))
     return ComponentUpgradeArguments(**msgspec.structs.asdict(rollout), component=component)
 
 
-async def rollback(config: Path, options: UpgradeOptions, timeout: float, dry_run: bool, output: Output) -> None:
+async def rollback(config: Path, options: UpgradeArguments, timeout: float, dry_run: bool, output: Output) -> None:
     """Roll back to the version that the cluster had before the newest upgrade."""
     async with connect(config) as client:
         overview = await client.overview(BRIEF_HOSTS if dry_run else NO_HOSTS)
@@ -262,7 +241,7 @@ async def rollback(config: Path, options: UpgradeOptions, timeout: float, dry_ru
             raise Refused(
                 "cannot roll back: the cluster was never upgraded", "run `kfctl upgrade plan` to list versions"
             )
-        request = options.arguments(overview.previous_version, rollback=True)
+        request = replace(options, version=overview.previous_version, rollback=True)
         if dry_run:
             overview = await _with_all_phases(client, overview)
             print_plan(overview, request, await client.start("upgrade", request, dry_run=True), output)

@@ -1,120 +1,164 @@
-"""Options for commands that drain nodes or roll a change out across hosts."""
+"""The flags of commands that roll a change out across hosts, or drain nodes.
+
+A command passes the options on with `rollout.applied_to(SomeArguments(...))`.
+"""
 
 from __future__ import annotations
 
+import functools
 import shlex
+from collections.abc import Callable
+from typing import Any, get_args
 
 import click
+from kubefort.model import rollout_defaults as defaults
 
-from kfctl.cli.options import DURATION, F, Names
+from kfctl.cli.options import DURATION, Names
+
+Command = Callable[..., Any]
 
 
-def drain_options(function: F) -> F:
-    """Add the options that control how a node is drained."""
-    options = (
-        click.option(
-            "--drain-timeout",
-            type=DURATION,
-            default="10m",
-            show_default=True,
-            help="How long to wait for the pods on a node to be evicted.",
-        ),
-        click.option(
-            "--on-drain-timeout",
-            type=click.Choice(["stop", "delete", "ignore"]),
-            default="stop",
-            show_default=True,
-            help="What to do if pods remain after --drain-timeout: stop the operation, delete the pods despite "
-            "their PodDisruptionBudgets, or ignore them and continue.",
-        ),
-        click.option(
-            "--delete-emptydir-data",
-            is_flag=True,
-            help="Also evict pods that use emptyDir volumes. The data in those volumes is deleted.",
-        ),
-        click.option(
-            "--delete-unmanaged-pods",
-            is_flag=True,
-            help="Also evict pods that have no controller. These pods are not recreated.",
-        ),
+def duration_option(name: str, default_s: float, help: str) -> Callable[[Command], Command]:
+    """Return an option for a duration whose default is given in seconds."""
+    default = f"{default_s / 60:.0f}m" if default_s % 60 == 0 else f"{default_s:.0f}s"
+    return click.option(name, type=DURATION, default=default, show_default=True, help=help)
+
+
+def rollout_options(function: Command) -> Command:
+    """Add the flags of a rollout, and pass them to `function` as `rollout`, a RolloutOptions."""
+
+    @click.option(
+        "--max-unavailable",
+        default=defaults.MAX_UNAVAILABLE,
+        show_default=True,
+        metavar="N|P%",
+        help="Number or percentage of workers to change at the same time.",
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
-def gate_options(function: F) -> F:
-    """Add the options for the health gate, which the cluster must pass before a rollout moves to the next host."""
-    options = (
-        click.option(
-            "--min-healthy-time",
-            type=DURATION,
-            default="2s",
-            show_default=True,
-            help="How long the cluster must stay healthy before the next host starts.",
-        ),
-        click.option(
-            "--gate-timeout",
-            type=DURATION,
-            default="10m",
-            show_default=True,
-            help="Pause the rollout if the health checks between hosts do not pass within this time.",
-        ),
-        click.option(
-            "--ignore-gates",
-            type=Names(),
-            default="",
-            metavar="NAME,...",
-            help="Health checks to skip between hosts: nodes (all Ready), etcd (all members healthy), pods "
-            "(workloads ready), errors (API server error rate).",
-        ),
-        click.option(
-            "--gate-command",
-            type=shlex.split,
-            default="",
-            metavar="COMMAND",
-            help="Additional health check that must exit with 0 between hosts. It runs on the coordinator's host, "
-            "without a shell.",
-        ),
+    @click.option(
+        "--canary",
+        type=Names(),
+        default="",
+        metavar="HOST,...",
+        help="Workers that go before the other workers. Accepts patterns such as 'rack-a-*'.",
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
-
-
-def order_options(function: F) -> F:
-    """Add the options that control the order and schedule of a rollout."""
-    options = (
-        click.option(
-            "--canary",
-            type=Names(),
-            default="",
-            metavar="HOST,...",
-            help="Workers that go before the other workers. Accepts patterns such as 'rack-a-*'.",
-        ),
-        click.option(
-            "--soak",
-            type=DURATION,
-            default=0.0,
-            help="How long the cluster must stay healthy after the canaries. Defaults to no extra wait.",
-        ),
-        click.option(
-            "--group",
-            "groups",
-            type=Names(),
-            multiple=True,
-            metavar="HOST,...",
-            help="Workers that go after the canaries. Repeat for further groups.",
-        ),
-        click.option(
-            "--window",
-            "windows",
-            multiple=True,
-            metavar="WINDOW",
-            help='Start on a host only in this maintenance window, such as "Sat,Sun 22:00-04:00", in the '
-            "coordinator's time zone. Can be repeated.",
-        ),
+    @click.option(
+        "--soak",
+        type=DURATION,
+        default=0.0,
+        help="How long the cluster must stay healthy after the canaries. Defaults to no extra wait.",
     )
-    for option in reversed(options):
-        function = option(function)
-    return function
+    @click.option(
+        "--group",
+        type=Names(),
+        multiple=True,
+        metavar="HOST,...",
+        help="Workers that go after the canaries. Repeat for further groups.",
+    )
+    @click.option(
+        "--window",
+        multiple=True,
+        metavar="WINDOW",
+        help='Start on a host only in this maintenance window, such as "Sat,Sun 22:00-04:00", in the '
+        "coordinator's time zone. Can be repeated.",
+    )
+    @duration_option(
+        "--min-healthy-time",
+        defaults.MIN_HEALTHY_S,
+        "How long the cluster must stay healthy before the next host starts.",
+    )
+    @duration_option(
+        "--gate-timeout",
+        defaults.GATE_TIMEOUT_S,
+        "Pause the rollout if the health checks between hosts do not pass within this time.",
+    )
+    @click.option(
+        "--ignore-gates",
+        type=Names(),
+        default="",
+        metavar="NAME,...",
+        help="Health checks to skip between hosts: nodes (all Ready), etcd (all members healthy), pods "
+        "(workloads ready), errors (API server error rate).",
+    )
+    @click.option(
+        "--gate-command",
+        type=shlex.split,
+        default="",
+        metavar="COMMAND",
+        help="Additional health check that must exit with 0 between hosts. It runs on the coordinator's host, "
+        "without a shell.",
+    )
+    @click.option(
+        "--on-unreachable",
+        type=click.Choice(["wait", "skip"]),
+        default="wait",
+        show_default=True,
+        help="What to do with unreachable workers: wait for them, or skip them and leave them as they are.",
+    )
+    @functools.wraps(function)
+    def wrapper(*args: Any, **values: Any) -> Any:
+        from kubefort.model.operation import GateSettings, RolloutOptions
+
+        take = values.pop
+        rollout = RolloutOptions(
+            max_unavailable=take("max_unavailable"),
+            groups=tuple(filter(None, (take("canary"), *take("group")))),
+            gate=GateSettings(
+                settle_s=take("min_healthy_time"),
+                soak_s=take("soak"),
+                timeout_s=take("gate_timeout"),
+                ignored=_gates(take("ignore_gates")),
+                windows=take("window"),
+                command=tuple(take("gate_command")),
+            ),
+            skip_unreachable=take("on_unreachable") == "skip",
+        )
+        return function(*args, rollout=rollout, **values)
+
+    return wrapper
+
+
+def _gates(names: tuple[str, ...]) -> Any:
+    from kubefort.errors import InvalidInput
+    from kubefort.model.operation import GateName
+
+    if unknown := [name for name in names if name not in get_args(GateName)]:
+        raise InvalidInput(
+            f"unknown health check in --ignore-gates: {', '.join(unknown)}",
+            f"choose from: {', '.join(get_args(GateName))}",
+        )
+    return names
+
+
+def drain_options(function: Command) -> Command:
+    """Add the flags that control how a node is drained, and pass them to `function` as `drain`, a DrainSettings."""
+
+    @duration_option(
+        "--drain-timeout", defaults.DRAIN_TIMEOUT_S, "How long to wait for the pods on a node to be evicted."
+    )
+    @click.option(
+        "--on-drain-timeout",
+        type=click.Choice(["stop", "delete", "ignore"]),
+        default="stop",
+        show_default=True,
+        help="What to do if pods remain after --drain-timeout: stop the operation, delete the pods despite "
+        "their PodDisruptionBudgets, or ignore them and continue.",
+    )
+    @click.option(
+        "--delete-emptydir-data",
+        is_flag=True,
+        help="Also evict pods that use emptyDir volumes. The data in those volumes is deleted.",
+    )
+    @click.option(
+        "--delete-unmanaged-pods",
+        is_flag=True,
+        help="Also evict pods that have no controller. These pods are not recreated.",
+    )
+    @functools.wraps(function)
+    def wrapper(*args: Any, **values: Any) -> Any:
+        from kubefort.model.operation import DrainSettings
+
+        names = ("drain_timeout", "on_drain_timeout", "delete_emptydir_data", "delete_unmanaged_pods")
+        drain = DrainSettings(*map(values.pop, names))
+        return function(*args, drain=drain, **values)
+
+    return wrapper

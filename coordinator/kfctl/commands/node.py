@@ -75,10 +75,7 @@ def uncordon(context: click.Context, host: str, timeout: float, dry_run: bool, o
 def drain(
     context: click.Context,
     host: str,
-    drain_timeout: float,
-    on_drain_timeout: str,
-    delete_emptydir_data: bool,
-    delete_unmanaged_pods: bool,
+    drain: DrainSettings,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -95,8 +92,7 @@ def drain(
       # Delete the pods that could not be evicted within 5 minutes
       kfctl node drain w1 --drain-timeout 5m --on-drain-timeout delete
     """
-    settings = DrainSettings(drain_timeout, on_drain_timeout, delete_emptydir_data, delete_unmanaged_pods)  # type: ignore[arg-type]
-    _perform(context, "drain", NodeArguments(host, settings), timeout, dry_run, output)
+    _perform(context, "drain", NodeArguments(host, drain), timeout, dry_run, output)
 
 
 @command.command()
@@ -170,10 +166,7 @@ def remove(
     host: str,
     yes: bool,
     force: bool,
-    drain_timeout: float,
-    on_drain_timeout: str,
-    delete_emptydir_data: bool,
-    delete_unmanaged_pods: bool,
+    drain: DrainSettings,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -196,8 +189,7 @@ def remove(
     """
     if not yes and not dry_run:
         confirm(f"Drain {host} and remove it from the cluster? Pod data on the host will be deleted.")
-    settings = DrainSettings(drain_timeout, on_drain_timeout, delete_emptydir_data, delete_unmanaged_pods)  # type: ignore[arg-type]
-    _perform(context, "reset", ResetArguments(host, force, settings), timeout, dry_run, output)
+    _perform(context, "reset", ResetArguments(host, force, drain), timeout, dry_run, output)
 
 
 @command.command()

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import click
+from kubefort.model.rollout_defaults import REBOOT_TIMEOUT_S
 
 from kfctl.cli.options import (
-    DURATION,
     SKIP_PROMPT,
     Output,
     config_of,
@@ -17,11 +17,10 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
-from kfctl.cli.rollout_options import order_options
-from kfctl.commands.upgrade import batch_options
+from kfctl.cli.rollout_options import drain_options, duration_option, rollout_options
 
 if TYPE_CHECKING:
-    from kfctl.actions.upgrade import UpgradeOptions
+    from kubefort.model.operation import DrainSettings, RolloutOptions
 
 
 @click.command()
@@ -69,15 +68,13 @@ def command(
 @click.option("--all", "all_hosts", is_flag=True, help="Reboot every host of the cluster.")
 @click.option("--if-required", is_flag=True, help="Reboot only the hosts that require it, as shown by `kfctl nodes`.")
 @click.option("--update", is_flag=True, help="First update each drained host's packages with apt, dnf or zypper.")
-@click.option(
+@duration_option(
     "--reboot-timeout",
-    type=DURATION,
-    default="20m",
-    show_default=True,
-    help="Pause the rollout if a host takes longer than this to return, or to become healthy after that.",
+    REBOOT_TIMEOUT_S,
+    "Pause the rollout if a host takes longer than this to return, or to become healthy after that.",
 )
-@order_options
-@batch_options
+@rollout_options
+@drain_options
 @timeout_option("12h")
 @mutating(yes=SKIP_PROMPT)
 @output_option
@@ -89,7 +86,8 @@ def reboot(
     if_required: bool,
     update: bool,
     reboot_timeout: float,
-    rollout: UpgradeOptions,
+    rollout: RolloutOptions,
+    drain: DrainSettings,
     timeout: float,
     dry_run: bool,
     yes: bool,
@@ -119,16 +117,7 @@ def reboot(
 
     if all_hosts == bool(hosts):
         raise click.UsageError("pass either host names or --all")
-    arguments = RebootArguments(
-        hosts,
-        all_hosts,
-        if_required,
-        update,
-        timeout_s=reboot_timeout,
-        max_unavailable=rollout.max_unavailable,
-        drain=rollout.drain,
-        gate=rollout.gate,
-        groups=rollout.groups,
-        skip_unreachable=rollout.skip_unreachable,
+    arguments = rollout.applied_to(
+        RebootArguments(all_hosts, if_required, update, timeout_s=reboot_timeout, drain=drain, hosts=hosts)
     )
     run(perform(config_of(context), arguments, timeout, dry_run, output, None if yes else confirm))

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
+from kubefort.model.rollout_defaults import SELF_UPGRADE_ROLLBACK_S
 
-from kfctl.cli.options import DURATION, Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.rollout_options import duration_option, rollout_options
+
+if TYPE_CHECKING:
+    from kubefort.model.operation import RolloutOptions
 
 
 @click.command()
@@ -28,20 +34,12 @@ from kfctl.cli.options import DURATION, Output, config_of, mutating, output_opti
     metavar="HOST",
     help="Upgrade only this host. Can be repeated. Defaults to all hosts.",
 )
-@click.option(
+@duration_option(
     "--rollback-timeout",
-    type=DURATION,
-    default="2m",
-    show_default=True,
-    help="How long a host has to report healthy before it rolls back, from 10s to 15m.",
+    SELF_UPGRADE_ROLLBACK_S,
+    "How long a host has to report healthy before it rolls back, from 10s to 15m.",
 )
-@click.option(
-    "--max-unavailable",
-    default="1",
-    show_default=True,
-    metavar="N|P%",
-    help="Number or percentage of workers to upgrade at the same time.",
-)
+@rollout_options
 @timeout_option("4h")
 @mutating()
 @output_option
@@ -52,7 +50,7 @@ def command(
     directories: tuple[Path, ...],
     hosts: tuple[str, ...],
     rollback_timeout: float,
-    max_unavailable: str,
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -84,6 +82,6 @@ def command(
             names = [file.name for each in ("SHA256SUMS*", "k*.deb", "k*.rpm") for file in directory.glob(each)]
             package_dirs.append(str(stack.enter_context(staging.readable(directory, names, keep_on_error=not dry_run))))
         arguments = SelfUpgradeArguments(
-            version.removeprefix("v"), hosts, tuple(package_dirs), int(rollback_timeout), max_unavailable
+            version.removeprefix("v"), tuple(package_dirs), int(rollback_timeout), hosts=hosts
         )
-        run(perform(config, "self-upgrade", arguments, timeout, dry_run, output))
+        run(perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, dry_run, output))

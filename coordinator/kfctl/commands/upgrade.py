@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -18,89 +18,38 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
-from kfctl.cli.rollout_options import drain_options, gate_options, order_options
+from kfctl.cli.rollout_options import drain_options, rollout_options
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import UpgradableComponent
-
-    from kfctl.actions.upgrade import UpgradeOptions
+    from kubefort.model.operation import DrainSettings, RolloutOptions, UpgradableComponent, UpgradeArguments
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def rollout_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `batch_options` and the download limit."""
-    return click.option(
+def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the flags of every upgrade, and pass them as `options`: an UpgradeArguments without a version.
+
+    It includes the value of `ignore_option` if the command has that.
+    """
+
+    @rollout_options
+    @drain_options
+    @click.option(
         "--bandwidth",
         type=click.IntRange(0),
         default=0,
         metavar="MB/S",
         help="Download limit per host, in megabytes per second. Defaults to unlimited.",
-    )(batch_options(function))
-
-
-def batch_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the rollout options, and pass them to `function` as one `rollout` argument.
-
-    That argument includes the values of `order_options` and `ignore_option` if the command has them.
-    """
-
-    @click.option(
-        "--max-unavailable",
-        default="1",
-        show_default=True,
-        metavar="N|P%",
-        help="Number or percentage of workers to drain at the same time.",
     )
-    @click.option(
-        "--on-unreachable",
-        type=click.Choice(["wait", "skip"]),
-        default="wait",
-        show_default=True,
-        help="What to do with unreachable workers: wait for them, or skip them and leave them as they are. "
-        "The operation fails after waiting for 2 minutes.",
-    )
-    @gate_options
-    @drain_options
     @functools.wraps(function)
-    def wrapper(*args: Any, **values: Any) -> Any:
-        from kubefort.model.operation import DrainSettings, GateSettings
+    def wrapper(*args: Any, rollout: RolloutOptions, drain: DrainSettings, bandwidth: int, **values: Any) -> Any:
+        from kubefort.model.operation import UpgradeArguments
 
-        from kfctl.actions.upgrade import UpgradeOptions
-
-        take = values.pop
-        drain = DrainSettings(
-            take("drain_timeout"), take("on_drain_timeout"), take("delete_emptydir_data"), take("delete_unmanaged_pods")
-        )
-        gate = GateSettings(
-            settle_s=take("min_healthy_time"),
-            soak_s=take("soak", 0.0),
-            timeout_s=take("gate_timeout"),
-            ignored=_gates(take("ignore_gates")),
-            windows=take("windows", ()),
-            command=tuple(take("gate_command")),
-        )
-        groups = tuple(group for group in (take("canary", ()), *take("groups", ())) if group)
-        skip = take("on_unreachable") == "skip"
-        bandwidth = take("bandwidth", 0) * 1_000_000
-        rollout = UpgradeOptions(take("max_unavailable"), drain, gate, groups, skip, bandwidth, take("ignored", ()))
-        return function(*args, rollout=rollout, **values)
+        options = UpgradeArguments("", drain, bandwidth=bandwidth * 1_000_000, ignored_checks=values.pop("ignored", ()))
+        return function(*args, options=rollout.applied_to(options), **values)
 
     return wrapper
-
-
-def _gates(names: tuple[str, ...]) -> Any:
-    from kubefort.errors import InvalidInput
-    from kubefort.model.operation import GateName
-
-    unknown = [name for name in names if name not in get_args(GateName)]
-    if unknown:
-        raise InvalidInput(
-            f"unknown health check in --ignore-gates: {', '.join(unknown)}",
-            f"choose from: {', '.join(get_args(GateName))}",
-        )
-    return names
 
 
 def bundle_option(function: F) -> F:
@@ -136,12 +85,11 @@ def command() -> None:
 @click.argument("version", required=False)
 @multi_minor_option
 @ignore_option
-@order_options
-@rollout_options
+@upgrade_options
 @output_option
 @click.pass_context
 def plan(
-    context: click.Context, version: str | None, multi_minor: bool, rollout: UpgradeOptions, output: Output
+    context: click.Context, version: str | None, multi_minor: bool, options: UpgradeArguments, output: Output
 ) -> None:
     """Show the available upgrades, or the steps of one.
 
@@ -161,7 +109,7 @@ def plan(
     from kfctl.actions.upgrade import show_plan
     from kfctl.cli.exit_codes import CHANGES
 
-    if run(show_plan(config_of(context), version or "", rollout, output, multi_minor=multi_minor)):
+    if run(show_plan(config_of(context), version or "", options, output, multi_minor=multi_minor)):
         context.exit(CHANGES)
 
 
@@ -169,8 +117,7 @@ def plan(
 @click.argument("version")
 @multi_minor_option
 @ignore_option
-@order_options
-@rollout_options
+@upgrade_options
 @bundle_option
 @source_options
 @timeout_option("4h")
@@ -181,7 +128,7 @@ def apply(
     context: click.Context,
     version: str,
     multi_minor: bool,
-    rollout: UpgradeOptions,
+    options: UpgradeArguments,
     bundles: tuple[Path, ...],
     sources: Sources,
     timeout: float,
@@ -217,19 +164,18 @@ def apply(
 
     config = config_of(context)
     if dry_run:
-        run(show_plan(config, version, rollout, output, multi_minor=multi_minor))
+        run(show_plan(config, version, options, output, multi_minor=multi_minor))
         return
     if not bundles and (needed := run(needing_download(config, version))):
         cluster, current = needed
         bundles = (download(cluster, sources, reporter(output), current),)
-    run(apply(config, version, rollout, bundles, timeout, output, multi_minor=multi_minor))
+    run(apply(config, version, options, bundles, timeout, output, multi_minor=multi_minor))
 
 
 @command.command()
 @click.argument("name", type=click.Choice(["etcd", "kubelet", "containerd"]))
 @click.argument("version")
-@order_options
-@rollout_options
+@upgrade_options
 @ignore_option
 @bundle_option
 @timeout_option("4h")
@@ -240,7 +186,7 @@ def component(
     context: click.Context,
     name: UpgradableComponent,
     version: str,
-    rollout: UpgradeOptions,
+    options: UpgradeArguments,
     bundles: tuple[Path, ...],
     timeout: float,
     dry_run: bool,
@@ -270,17 +216,17 @@ def component(
     from kfctl.actions.upgrade import of_component
 
     config = config_of(context)
-    arguments = run(of_component(config, name, version, rollout, () if dry_run else bundles))
+    arguments = run(of_component(config, name, version, options, () if dry_run else bundles))
     run(perform(config, "upgrade-component", arguments, timeout, dry_run, output))
 
 
 @command.command()
-@rollout_options
+@upgrade_options
 @timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
-def rollback(context: click.Context, rollout: UpgradeOptions, timeout: float, dry_run: bool, output: Output) -> None:
+def rollback(context: click.Context, options: UpgradeArguments, timeout: float, dry_run: bool, output: Output) -> None:
     """Roll back the most recent Kubernetes upgrade.
 
     You can roll back an upgrade that is running, has stopped or has finished. A running upgrade is aborted first. Hosts
@@ -298,7 +244,7 @@ def rollback(context: click.Context, rollout: UpgradeOptions, timeout: float, dr
     """
     from kfctl.actions.upgrade import rollback
 
-    run(rollback(config_of(context), rollout, timeout, dry_run, output))
+    run(rollback(config_of(context), options, timeout, dry_run, output))
 
 
 @command.command()

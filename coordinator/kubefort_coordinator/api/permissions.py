@@ -13,9 +13,11 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+import msgspec
 from kubefort.model import document
 from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import WORKER
+from kubefort.model.operation import RolloutOptions
 
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.engine import journal, queue
@@ -23,7 +25,9 @@ from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS, interruption
 from kubefort_coordinator.state.records import OperationRecord, Records
 
-_UPGRADE = "version hosts maxUnavailable drain gate groups skipped rollback bandwidth ignoredChecks skipUnreachable"
+_ROLLOUT = frozenset(field.encode_name for field in msgspec.structs.fields(RolloutOptions))
+"""The role "operator" may set these for every kind below that has them, except for a gate command."""
+_UPGRADE = "version drain rollback bandwidth ignoredChecks"
 
 OPERATOR_TYPES: Mapping[str, str] = {
     # Kind of operation or plan: the arguments that the role "operator" may set. "host" must be an ordinary worker.
@@ -33,9 +37,9 @@ OPERATOR_TYPES: Mapping[str, str] = {
     "label": "host change",
     "join": "host ignoredChecks",
     "reset": "host force drain",
-    "restart": "component hosts",
-    "renew": "hosts",
-    "reboot": "hosts all ifRequired scheduled timeoutS maxUnavailable drain gate groups skipped skipUnreachable",
+    "restart": "component",
+    "renew": "",
+    "reboot": "all ifRequired scheduled timeoutS drain",
     "vip-move": "host",
     "vip-rotate-key": "",
     "etcd-snapshot": "name",
@@ -95,7 +99,7 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
     """Return the lowest role that may start, resume or abort an operation. `arguments` are as journalled."""
     return _operator_if(
         kind in OPERATOR_TYPES
-        and {*arguments} <= {*OPERATOR_TYPES[kind].split()}
+        and {*arguments} - _ROLLOUT <= {*OPERATOR_TYPES[kind].split()}
         and not arguments.get("gate", {}).get("command")  # it runs on the coordinator's host
         and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
         and not any(map(is_privileged_label, arguments.get("change", {}).get("labels", ())))

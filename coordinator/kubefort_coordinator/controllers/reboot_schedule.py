@@ -42,7 +42,7 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
     hosts, workers = rollout_order(coordinator, waiting), {host.name for host in members if host.role != CONTROL_PLANE}
     size = max_unavailable_count(str(schedule.max_unavailable), len(workers)) if hosts[0] in workers else 1
     return RebootArguments(
-        hosts[:size],
+        hosts=hosts[:size],
         if_required=True,
         update=schedule.update,
         scheduled=True,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
@@ -87,6 +87,29 @@ class Phase(ABC):
     @abstractmethod
     async def run(self, coordinator: Coordinator) -> Outcome:
         """Make as much progress as is possible without waiting."""
+
+    def operation_id(self, coordinator: Coordinator) -> str:
+        """Return the ID of the operation that is running this phase, for a hint."""
+        running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
+        own = (self.title, "running")
+        return next((each.id for each in running if any((p.title, p.status) == own for p in each.phases)), "ID")
+
+
+@dataclass(frozen=True)
+class BatchPhase(Phase):
+    """A phase for one batch of a rollout. Pass either `hosts` or a single `host`; the other follows from it."""
+
+    hosts: tuple[str, ...] = field(default=(), kw_only=True)
+
+    def __post_init__(self) -> None:
+        if len(self.hosts) == 1:
+            object.__setattr__(self, "host", self.hosts[0])
+        elif self.host:
+            object.__setattr__(self, "hosts", (self.host,))
+
+    @property
+    def batch(self) -> tuple[str, ...]:
+        return self.hosts
 
 
 def wait_for_all(waits: list[str], retry_after: float = 5.0) -> Outcome:

@@ -21,7 +21,7 @@ from kubefort.errors import Unavailable
 from kubefort_coordinator.cluster import cordon, etcd_members, vip
 from kubefort_coordinator.cluster.startup import StartupWatch
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently
+from kubefort_coordinator.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
 from kubefort_coordinator.state.records import Attempt, HostRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import first_lines
@@ -44,31 +44,27 @@ class _Progress:
 
 
 @dataclass(frozen=True)
-class ChangeHosts(Phase):
+class ChangeHosts(BatchPhase):
     """Change hosts concurrently. Revert each one that does not become healthy, and then pause the operation.
 
     The methods that return a string return what to wait for, or "" when they are done.
+
+    Attributes:
+        reverts: False for a change that cannot or must not be undone, such as a restart. A failure then only pauses.
     """
 
     progress: _Progress = field(default_factory=_Progress, init=False, compare=False, repr=False)
     deadline: ClassVar[float] = 3600.0
-
-    @property
-    def targets(self) -> tuple[str, ...]:
-        return (self.host,)
-
-    @property
-    def batch(self) -> tuple[str, ...]:
-        return self.targets
+    reverts: ClassVar[bool] = True
 
     @property
     def poll_interval_s(self) -> float:
         return 0.5
 
     @property
-    @abstractmethod
     def change_id(self) -> str:
         """What distinguishes this change from others to the same host. It does not depend on the batch."""
+        return self.name
 
     @property
     def stops_etcd(self) -> bool:
@@ -95,27 +91,28 @@ class ChangeHosts(Phase):
         """Return why the change must not be reverted automatically, or "" if it may be."""
         return ""
 
-    @abstractmethod
     def hint(self, coordinator: Coordinator) -> str:
-        """Return how to undo the whole operation, as a sentence that starts with "to"."""
+        """Return how to undo the whole operation, as a sentence that starts with "to", or "" if there is no way."""
+        return ""
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        attempts = (self._attempt(coordinator.records.require_host(name)) for name in self.targets)
+        attempts = (self._attempt(coordinator.records.require_host(name)) for name in self.hosts)
         self.progress.reverting = any(each and each.failure for each in attempts)
         step = partial(self._step, coordinator)
-        outcome = await wait_concurrently(self.targets, step, self.progress.finished, self.poll_interval_s)
+        outcome = await wait_concurrently(self.hosts, step, self.progress.finished, self.poll_interval_s)
         failures = self.progress.failures
         if not isinstance(outcome, Done) or not failures:
             return outcome
-        running = [each.state for each in coordinator.records.operations() if each.state.status == "running"]
-        id = next((each.id for each in running if any(phase.title == self.title for phase in each.phases)), "ID")
+        id = self.operation_id(coordinator)
         hints = (
             "to see the log lines of a crash, run `kfctl events`",
             f"to try again after you fix the cause, run `kfctl operation resume {id}`",
             self.hint(coordinator),
             f"to leave the hosts as they are now, run `kfctl operation abort {id}`",
         )
-        return Pause("\n".join(first_lines([failures[name] for name in sorted(failures)])), "\n".join(hints))
+        return Pause(
+            "\n".join(first_lines([failures[name] for name in sorted(failures)])), "\n".join(filter(None, hints))
+        )
 
     async def _step(self, coordinator: Coordinator, name: str) -> str:
         host = coordinator.records.require_host(name)
@@ -130,11 +127,15 @@ class ChangeHosts(Phase):
                 return wait
             self._change(coordinator, coordinator.records.require_host(name))
         wait, failure = await self._watch(coordinator, name, reverted=False)
+        if failure and not self.reverts:
+            self.progress.failures[name] = f"{name}: {failure}"
+            return ""
         if failure:
             return await self._revert(coordinator, name, failure)
         if wait := wait or await self.finish(coordinator, name):
             return wait
-        coordinator.publisher.update_host(name, attempt=None)
+        if self.reverts:
+            coordinator.publisher.update_host(name, attempt=None)
         return ""
 
     def _attempt(self, host: HostRecord) -> Attempt | None:
@@ -143,10 +144,11 @@ class ChangeHosts(Phase):
 
     def _change(self, coordinator: Coordinator, host: HostRecord) -> None:
         changes = self.changes(coordinator, host)
-        status = coordinator.sessions.session(host.name).status
-        repairs = host.attempt is not None and status is not None and not status.healthy
-        previous = {} if repairs else {name: msgspec.to_builtins(getattr(host, name)) for name in changes}
-        changes["attempt"] = Attempt(self.change_id, previous)
+        if self.reverts:
+            status = coordinator.sessions.session(host.name).status
+            repairs = host.attempt is not None and status is not None and not status.healthy
+            previous = {} if repairs else {name: msgspec.to_builtins(getattr(host, name)) for name in changes}
+            changes["attempt"] = Attempt(self.change_id, previous)
         coordinator.publisher.update_host(host.name, **changes)
 
     async def _watch(self, coordinator: Coordinator, name: str, *, reverted: bool) -> tuple[str, str]:

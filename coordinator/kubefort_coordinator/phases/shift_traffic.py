@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort_coordinator.cluster import vip
@@ -12,13 +13,15 @@ from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 
 
-def shift_traffic_phases(coordinator: Coordinator, host: str, version: str = "") -> tuple[Phase, ...]:
-    """Return the phases that shift traffic away from `host`. They do nothing if it already runs `version`."""
+def shift_traffic_phases(
+    coordinator: Coordinator, host: str, done: Callable[[str], bool] = lambda name: False
+) -> tuple[Phase, ...]:
+    """Return the phases that shift traffic away from `host`. They do nothing if it is `done` by then."""
     record = coordinator.records.require_cluster()
     moves = record.cluster.vip is not None and len(coordinator.hosts.control_planes()) > 1
     return (
-        *((HandOverVirtualIP(host, version),) if moves else ()),
-        *((DrainApiServer(host, version),) if balanced(record) else ()),
+        *((HandOverVirtualIP(host, done),) if moves else ()),
+        *((DrainApiServer(host, done),) if balanced(record) else ()),
     )
 
 
@@ -40,7 +43,7 @@ def downtime_warning(coordinator: Coordinator) -> list[str]:
 class HandOverVirtualIP(Phase):
     """Move the virtual IP to another eligible host and keep it there. Does nothing if there is no other host."""
 
-    version: str = ""
+    done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     name: ClassVar[str] = "hand-over-vip"
     deadline: ClassVar[float] = 300.0
 
@@ -50,7 +53,7 @@ class HandOverVirtualIP(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
-        if not others or coordinator.hosts.has_version(self.host, self.version):
+        if not others or self.done(self.host):
             return DONE
         held, chosen = vip.holders(coordinator), coordinator.records.require_cluster().vip_holder
         blockers = {name: vip.blocker(coordinator, name) for name in others}
@@ -66,7 +69,7 @@ class HandOverVirtualIP(Phase):
 class DrainApiServer(Phase):
     """Make the load balancers send new connections to the other API servers. Open connections are not closed."""
 
-    version: str = ""
+    done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     name: ClassVar[str] = "drain-api-server"
     deadline: ClassVar[float] = 120.0
 
@@ -75,7 +78,7 @@ class DrainApiServer(Phase):
         return f"Take {self.host} out of load balancer rotation"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if coordinator.hosts.has_version(self.host, self.version):
+        if self.done(self.host):
             return DONE
         coordinator.publisher.update_cluster(drained_api_server=self.host)
         specs = {host.name: coordinator.publisher.spec(host.name) for host in coordinator.records.hosts()}

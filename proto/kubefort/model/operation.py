@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, TypeVar
 
+import msgspec
+
+from kubefort.model import rollout_defaults
 from kubefort.model.cluster import (
     Cluster,
     ComponentSettings,
@@ -20,6 +23,58 @@ from kubefort.model.service_addresses import ServiceLoadBalancer
 
 PhaseStatus = Literal["pending", "running", "done", "failed"]
 OperationStatus = Literal["queued", "running", "succeeded", "failed", "aborted", "paused"]
+
+
+GateName = Literal["nodes", "etcd", "pods", "errors"]
+"""The checks of a gate: nodes and API servers ready, etcd healthy, pod readiness and API error rate no worse."""
+
+
+class GateSettings(Document, frozen=True):
+    """The health gate that the cluster must pass before a rollout continues.
+
+    Attributes:
+        settle_s: How long the cluster must stay healthy.
+        soak_s: How long it must stay healthy after the first group of workers.
+        timeout_s: The operation pauses if the gate has not passed within this time.
+        ignored: The checks to skip.
+        windows: Maintenance windows in which a batch may start, such as "Sat,Sun 22:00-04:00", in the coordinator
+            host's local time. If empty, any time.
+        command: An optional command with arguments that must exit with 0 on the coordinator host.
+    """
+
+    settle_s: float = rollout_defaults.MIN_HEALTHY_S
+    soak_s: float = 0.0
+    timeout_s: float = rollout_defaults.GATE_TIMEOUT_S
+    ignored: tuple[GateName, ...] = ()
+    windows: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
+
+
+R = TypeVar("R", bound="RolloutOptions")
+
+
+class RolloutOptions(Document, frozen=True, kw_only=True):
+    """How a change is rolled out. The arguments of every operation that visits hosts in turn derive from this.
+
+    Attributes:
+        hosts: The hosts to change. If empty, the coordinator chooses them. It also puts them in rollout order.
+        max_unavailable: How many workers to change at once, such as "2" or "25%".
+        groups: Names or shell patterns of workers, changed group by group. All other workers go last.
+        skipped: Workers that are not changed, and that the gates ignore.
+        skip_unreachable: Also skip workers whose agent is not connected when the operation starts.
+    """
+
+    hosts: tuple[str, ...] = ()
+    max_unavailable: str = rollout_defaults.MAX_UNAVAILABLE
+    groups: tuple[tuple[str, ...], ...] = ()
+    gate: GateSettings = GateSettings()
+    skipped: tuple[str, ...] = ()
+    skip_unreachable: bool = False
+
+    def applied_to(self, arguments: R) -> R:
+        """Return `arguments` with these options. It keeps its own `hosts`."""
+        names = (name for name in RolloutOptions.__struct_fields__ if name != "hosts")
+        return msgspec.structs.replace(arguments, **{name: getattr(self, name) for name in names})
 
 
 class BootstrapArguments(Document, frozen=True):
@@ -182,36 +237,11 @@ class DrainSettings(Document, frozen=True):
         scheduled: The settings come from rebootSchedule, so errors name no flags.
     """
 
-    timeout_s: float = 600.0
+    timeout_s: float = rollout_defaults.DRAIN_TIMEOUT_S
     on_timeout: Literal["stop", "delete", "ignore"] = "stop"
     delete_emptydir_data: bool = False
     delete_unmanaged_pods: bool = False
     scheduled: bool = False
-
-
-GateName = Literal["nodes", "etcd", "pods", "errors"]
-"""The checks of a gate: nodes and API servers ready, etcd healthy, pod readiness and API error rate no worse."""
-
-
-class GateSettings(Document, frozen=True):
-    """The health gate that the cluster must pass before a rollout continues.
-
-    Attributes:
-        settle_s: How long the cluster must stay healthy.
-        soak_s: How long it must stay healthy after the first group of workers.
-        timeout_s: The operation pauses if the gate has not passed within this time.
-        ignored: The checks to skip.
-        windows: Maintenance windows in which a batch may start, such as "Sat,Sun 22:00-04:00", in the coordinator
-            host's local time. If empty, any time.
-        command: An optional command with arguments that must exit with 0 on the coordinator host.
-    """
-
-    settle_s: float = 2.0
-    soak_s: float = 0.0
-    timeout_s: float = 600.0
-    ignored: tuple[GateName, ...] = ()
-    windows: tuple[str, ...] = ()
-    command: tuple[str, ...] = ()
 
 
 class ResetArguments(Document, frozen=True):
@@ -229,31 +259,20 @@ class ResetArguments(Document, frozen=True):
     successor: str = ""
 
 
-class UpgradeArguments(Document, frozen=True):
-    """Upgrade the cluster to another Kubernetes version.
+class UpgradeArguments(RolloutOptions, frozen=True):
+    """Upgrade all hosts to another Kubernetes version.
 
     Attributes:
-        hosts: All hosts of the cluster. If empty, the coordinator fills them in.
-        max_unavailable: How many workers to upgrade at once, such as "2" or "25%".
-        groups: Names or shell patterns of workers, upgraded group by group. All other workers go last.
-        skipped: Workers that are not upgraded.
         rollback: `version` is the version from before the last upgrade.
         bandwidth: The artifact download limit of each host in bytes per second, or 0 for no limit.
         ignored_checks: Preflight checks whose errors are ignored, in addition to those ignored when a host joined.
-        skip_unreachable: Also skip workers whose agent is not connected when the upgrade starts.
     """
 
     version: str
-    hosts: tuple[str, ...] = ()
-    max_unavailable: str = "1"
     drain: DrainSettings = DrainSettings()
-    gate: GateSettings = GateSettings()
-    groups: tuple[tuple[str, ...], ...] = ()
-    skipped: tuple[str, ...] = ()
     rollback: bool = False
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
-    skip_unreachable: bool = False
 
 
 UpgradableComponent = Literal["etcd", "kubelet", "containerd"]
@@ -265,20 +284,17 @@ class ComponentUpgradeArguments(UpgradeArguments, frozen=True, kw_only=True):
     component: UpgradableComponent
 
 
-class SelfUpgradeArguments(Document, frozen=True):
+class SelfUpgradeArguments(RolloutOptions, frozen=True):
     """Upgrade Kubefort itself on `hosts`, or on all hosts if `hosts` is empty.
 
     Attributes:
         directories: Directories on the coordinator host, each with one version's packages and their SHA256SUMS.
         rollback_timeout_s: A host rolls back unless its new agent reports it healthy within this time.
-        max_unavailable: How many workers to upgrade at once, such as "2" or "25%".
     """
 
     version: str
-    hosts: tuple[str, ...] = ()
     directories: tuple[str, ...] = ()
-    rollback_timeout_s: int = 120
-    max_unavailable: str = "1"
+    rollback_timeout_s: int = rollout_defaults.SELF_UPGRADE_ROLLBACK_S
 
 
 class NodeArguments(Document, frozen=True):

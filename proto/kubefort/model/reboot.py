@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kubefort.model import rollout_defaults
 from kubefort.model.cluster import RebootSchedule
-from kubefort.model.document import Document
-from kubefort.model.operation import DrainSettings, GateSettings, OperationState
+from kubefort.model.operation import DrainSettings, OperationState, RolloutOptions
 
 
-class RebootArguments(Document, frozen=True):
-    """Reboot `hosts`, or `all` hosts. See UpgradeArguments for the fields that control the rollout.
+class RebootArguments(RolloutOptions, frozen=True):
+    """Reboot `hosts`, or `all` hosts.
 
     Attributes:
         if_required: Reboot only the hosts that require it, after the update if there is one.
@@ -19,18 +19,12 @@ class RebootArguments(Document, frozen=True):
         timeout_s: The operation pauses if a host takes longer to return, or to become healthy after that.
     """
 
-    hosts: tuple[str, ...] = ()
     all: bool = False
     if_required: bool = False
     update: bool = False
     scheduled: bool = False
-    timeout_s: float = 1200.0
-    max_unavailable: str = "1"
+    timeout_s: float = rollout_defaults.REBOOT_TIMEOUT_S
     drain: DrainSettings = DrainSettings()
-    gate: GateSettings = GateSettings()
-    groups: tuple[tuple[str, ...], ...] = ()
-    skipped: tuple[str, ...] = ()
-    skip_unreachable: bool = False
 
 
 def drain_settings(schedule: RebootSchedule) -> DrainSettings:

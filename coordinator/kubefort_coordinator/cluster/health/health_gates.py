@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
 
 import msgspec
+from kubefort.errors import KubefortError
 from kubefort.model.operation import GateName
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
+from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import metrics, workloads
 from kubefort_coordinator.clients.kubernetes.client import readiness
@@ -24,6 +27,7 @@ from kubefort_coordinator.state.records import HealthBaseline, HostRecord
 ERROR_RATIO_MARGIN = 0.01
 """Fraction of API requests that may fail in addition to the baseline error ratio."""
 COMMAND_TIMEOUT_S = 60.0
+MEASURE_TIMEOUT_S = 30.0
 TOLERATED_FAILURES = 3
 """Number of failed requests that is always tolerated, so that a small sample does not fail the gate."""
 
@@ -32,13 +36,13 @@ def _skipped(coordinator: Coordinator) -> set[str]:
     upgrade = coordinator.records.require_cluster().upgrade
     skipped = {*upgrade.skipped} if upgrade else set()
     for each in coordinator.records.operations():
-        if (each.state.kind, each.state.status) == ("reboot", "running"):
+        if each.state.status == "running":
             skipped.update(msgspec.convert(each.arguments.get("skipped", ()), tuple[str, ...]))
     return skipped
 
 
 def participants(coordinator: Coordinator) -> list[HostRecord]:
-    """Return the members, except those that the last upgrade or a running reboot skips: they may be offline."""
+    """Return the members, except those that the last upgrade or a running rollout skips: they may be offline."""
     skipped = _skipped(coordinator)
     return [host for host in coordinator.hosts.members() if host.name not in skipped]
 
@@ -61,27 +65,42 @@ async def _readiness(coordinator: Coordinator) -> dict[str, tuple[bool, str] | N
     return {name: readiness(node) if node else None for name, node in zip(members, read, strict=True)}
 
 
-async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
-    """Check that the nodes and all API servers are ready. In a large cluster, not every call reads every node."""
-    waits = {
+async def _unready_nodes(coordinator: Coordinator) -> dict[str, str]:
+    return {
         name: f"node {name} to register" if found is None else f"node {name} to be Ready ({found[1]})"
         for name, found in (await _readiness(coordinator)).items()
         if found is None or not found[0]
     }
+
+
+async def _unready_api_servers(coordinator: Coordinator) -> dict[str, str]:
+    names = [host.name for host in coordinator.hosts.control_planes()]
+    answers = await asyncio.gather(*(coordinator.kubernetes(name).ready() for name in names))
+    return {name: why for name, (ready, why) in zip(names, answers, strict=True) if not ready}
+
+
+async def _unhealthy_members(coordinator: Coordinator) -> list[str]:
+    async with coordinator.etcd() as client:
+        health = await member_health(client, await client.members())
+    return [view.name for view in health if view.learner or not view.healthy]
+
+
+async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+    """Check that the nodes and all API servers are ready. In a large cluster, not every call reads every node."""
+    known = {*baseline.nodes}
+    waits = {name: wait for name, wait in (await _unready_nodes(coordinator)).items() if name not in known}
     coordinator.node_sample.found(waits)
     if waits:
         return next(iter(waits.values()))
-    servers = await asyncio.gather(
-        *(coordinator.kubernetes(host.name).ready() for host in coordinator.hosts.control_planes())
-    )
-    return next((f"all API servers to be ready ({why})" for ready, why in servers if not ready), "")
+    unready = [
+        why for name, why in (await _unready_api_servers(coordinator)).items() if name not in baseline.api_servers
+    ]
+    return f"all API servers to be ready ({unready[0]})" if unready else ""
 
 
 async def etcd(coordinator: Coordinator, baseline: HealthBaseline) -> str:
     """Check that every etcd member responds, has a leader, and is a voting member."""
-    async with coordinator.etcd() as client:
-        health = await member_health(client, await client.members())
-    unhealthy = [view.name for view in health if view.learner or not view.healthy]
+    unhealthy = [name for name in await _unhealthy_members(coordinator) if name not in baseline.etcd_members]
     return f"etcd on {', '.join(unhealthy)} to be healthy" if unhealthy else ""
 
 
@@ -124,7 +143,38 @@ def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], baseline: 
 
 
 async def measure_baseline(coordinator: Coordinator) -> HealthBaseline:
-    """Record the problems that the cluster already has, so that the gates do not blame the operation for them."""
-    short = await workloads.underreplicated(coordinator.kubernetes())
+    """Return the problems that a cluster with healthy nodes already has, so that no gate blames the operation."""
+    return HealthBaseline(await _ready_pods(coordinator), await _error_ratio(coordinator))
+
+
+async def measure_problems(coordinator: Coordinator, ignored: Sequence[GateName]) -> HealthBaseline:
+    """Return the problems of a cluster in any state. A check that gets no answer is `unmeasured`."""
+    found: dict[str, Any] = {}
+    unmeasured: set[str] = set()
+
+    async def measure(gate: GateName, field: str, read: Callable[[Coordinator], Awaitable[Any]]) -> None:
+        try:
+            if gate not in ignored:
+                found[field] = await within(MEASURE_TIMEOUT_S, read(coordinator))
+        except (KubefortError, TimeoutError):
+            unmeasured.add(gate)
+
+    coordinator.node_sample.reset()
+    await asyncio.gather(
+        measure("nodes", "nodes", _unready_nodes),
+        measure("nodes", "api_servers", _unready_api_servers),
+        measure("etcd", "etcd_members", _unhealthy_members),
+        measure("pods", "ready_pods", _ready_pods),
+        measure("errors", "error_ratio", _error_ratio),
+    )
+    names = {field: tuple(found.pop(field, ())) for field in ("nodes", "api_servers", "etcd_members")}
+    return HealthBaseline(**{**found, **names}, unmeasured=tuple(sorted(unmeasured)))
+
+
+async def _ready_pods(coordinator: Coordinator) -> dict[str, int]:
+    return {name: ready for name, (ready, _) in (await workloads.underreplicated(coordinator.kubernetes())).items()}
+
+
+async def _error_ratio(coordinator: Coordinator) -> float:
     total = sum((await requests(coordinator)).values(), Requests())
-    return HealthBaseline({name: ready for name, (ready, _) in short.items()}, total.failed / max(1, total.answered))
+    return total.failed / max(1, total.answered)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 import msgspec
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
 
+from kubefort_coordinator import rollout
 from kubefort_coordinator.cluster.snapshots import restore_tool
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
@@ -20,11 +22,10 @@ from kubefort_coordinator.desired.render import run_modes, version_of
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.lifecycle.bootstrap import NEEDED
-from kubefort_coordinator.operations.upgrade import plan as rollout
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.cluster_phases import (
     ApplyUpgradeRBAC,
-    CheckCluster,
+    CheckCompatibility,
     CommitVersion,
     CompleteUpgrade,
     DistributeArtifacts,
@@ -35,64 +36,87 @@ from kubefort_coordinator.operations.upgrade.cluster_phases import (
 )
 from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility, checks
 from kubefort_coordinator.operations.upgrade.etcd_phases import before_etcd
-from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes, has_switched
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
-from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.hosts import PreflightMembers
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
+from kubefort_coordinator.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.phases.snapshots import replication_phases
-from kubefort_coordinator.state.records import OperationRecord
-from kubefort_coordinator.util.text import first_lines
+from kubefort_coordinator.state.records import OperationRecord, UpgradeRecord
+from kubefort_coordinator.util.text import first_lines, format_names
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    rollout.require_same_hosts(arguments, coordinator)
+    _require_same_hosts(arguments, coordinator)
     if arguments.rollback:
         return rollback.phases(arguments, coordinator)
-    plan, version = rollout.plan_for(arguments, coordinator), arguments.version
-    drain, (*gates, last) = arguments.drain, rollout.gates(arguments, plan)
-    return (
-        CheckCluster(version=version),
-        PreflightMembers(version=version, ignored=arguments.ignored_checks),
-        DistributeArtifacts(version=version),
-        TryArtifacts(version=version, ignored=arguments.ignored_checks),
-        SnapshotEtcd(),
-        *replication_phases(coordinator),
-        *before_etcd(*_etcd(arguments, coordinator, plan.old)),
-        ApplyUpgradeRBAC(version=version),
-        *(
-            phase
-            for host in plan.control_planes
-            for phase in (
-                HealthGate(host, (host,), version, arguments.gate),
-                *shift_traffic_phases(coordinator, host, version),
-                UpgradeNodes(host, version, (host,), drain),
-            )
+    version, ignored = arguments.version, arguments.ignored_checks
+    upgrade = rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=ignored)],
+        require_healthy=True,
+        done=partial(coordinator.hosts.has_version, version=version),
+        before=(
+            CheckCompatibility(version=version),
+            PreflightMembers(version=version, ignored=ignored),
+            DistributeArtifacts(version=version),
+            TryArtifacts(version=version, ignored=ignored),
+            SnapshotEtcd(),
+            *replication_phases(coordinator),
+            *before_etcd(*_etcd(arguments, coordinator, make_plan(arguments, coordinator).old)),
+            ApplyUpgradeRBAC(version=version),
         ),
-        CommitVersion(version=version),
-        ApplyObjects(),
-        ApplyCoreComponents(),
-        *(
-            phase
-            for batch, gate in zip(plan.workers, gates, strict=True)
-            for phase in (
-                HealthGate(rollout.single_host(batch), batch, version, gate),
-                UpgradeNodes(rollout.single_host(batch), version, batch, drain, arguments.ignored_checks),
-            )
-        ),
-        HealthGate(settings=last),
-        CompleteUpgrade(),
+        before_workers=(CommitVersion(version=version), ApplyObjects(), ApplyCoreComponents()),
     )
+    return (*upgrade, CompleteUpgrade())
+
+
+def _require_same_hosts(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if a host joined after the upgrade started: it would be upgraded without a drain or a gate."""
+    planned = {*arguments.hosts}
+    joined = [host.name for host in coordinator.hosts.members() if host.name not in planned]
+    if joined:
+        command = "rollback" if arguments.rollback else f"apply {arguments.version}"
+        raise Refused(
+            f"{format_names(joined, 20)} joined after this upgrade started and is not part of its plan",
+            f"run `kfctl upgrade {command}` to continue with all hosts",
+        )
+
+
+def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
+    """Return the record of the upgrade. It continues that of an earlier attempt at the same version."""
+    record, order = coordinator.records.require_cluster(), rollout.batches(arguments, coordinator)
+    planes = {host.name for host in coordinator.hosts.control_planes()}
+    plan = UpgradeRecord(
+        old=record.cluster.kubernetes_version,
+        new=arguments.version,
+        control_planes=tuple(batch[0] for batch in order if batch[0] in planes),
+        workers=tuple(batch for batch in order if batch[0] not in planes),
+        skipped=arguments.skipped,
+    )
+    previous = record.upgrade
+    if previous is None or previous.new != arguments.version:
+        return plan
+    plan = msgspec.structs.replace(plan, old=previous.old, adopted=previous.adopted)
+    if previous.done:  # that upgrade skipped hosts, or was rolled back
+        return plan
+    return msgspec.structs.replace(plan, snapshot=previous.snapshot)
+
+
+def check_rollout(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Check the rollout options of an upgrade. Raises InvalidInput unless it includes every host."""
+    members = [host.name for host in coordinator.hosts.members()]
+    if sorted(members) != sorted(arguments.hosts):
+        raise InvalidInput(f"an upgrade must include all hosts: {format_names(members, 20)}", "list each host once")
+    rollout.check(arguments, coordinator)
 
 
 def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
     members = coordinator.hosts.members()
-    rollout.check(arguments, coordinator)
-    coordinator.hosts.require_unpaused(*sorted({*arguments.hosts} - {*arguments.skipped}))
+    check_rollout(arguments, coordinator)
     if arguments.rollback:
         rollback.check(arguments, coordinator)
         return
@@ -188,7 +212,7 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         return
     record = coordinator.records.require_cluster()
     before = record.health_baseline if record.upgrade and not record.upgrade.done else None
-    coordinator.publisher.update_cluster(upgrade=rollout.make_plan(arguments, coordinator), health_baseline=before)
+    coordinator.publisher.update_cluster(upgrade=make_plan(arguments, coordinator), health_baseline=before)
     for host in coordinator.hosts.members():
         # Record each host's version, because the cluster's version changes before the workers are upgraded.
         coordinator.publisher.update_host(host.name, version=version_of(record, host))
@@ -214,7 +238,7 @@ def preempts(arguments: UpgradeArguments, running: OperationRecord) -> bool:
 
 
 def ended(coordinator: Coordinator) -> None:
-    change.ended(coordinator)
+    rollout.ended(coordinator)
     end_smoke_tests(coordinator)
     if names := left_in_upgrade(coordinator):  # aborted during its last phase
         with coordinator.publisher.transaction():

@@ -8,7 +8,6 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import GateName
 from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.clients.kubernetes.install import install
@@ -22,7 +21,7 @@ from kubefort_coordinator.desired.render import version_of
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, wait_for_all
 from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import require_usable
-from kubefort_coordinator.state.records import HealthBaseline, HostRecord, NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.state.retention import BEFORE_UPGRADE
 
@@ -36,35 +35,18 @@ def plan_of(coordinator: Coordinator) -> UpgradeRecord:
 
 
 @dataclass(frozen=True)
-class CheckCluster(Phase):
-    """Wait until hosts, nodes and etcd are healthy before changing anything, and record the health baseline."""
+class CheckCompatibility(Phase):
+    """Warn about what the cluster uses and `version` no longer supports."""
 
     version: str = ""
-    ignored: tuple[GateName, ...] = ()
-    name: ClassVar[str] = "check-cluster"
-    deadline: ClassVar[float] = 120.0
-    timeout_hint: ClassVar[str] = (
-        "run `kfctl doctor` and fix the problem; an upgrade of Kubernetes and a reboot can skip unreachable workers "
-        "with --on-unreachable=skip"
-    )
+    name: ClassVar[str] = "check-compatibility"
 
     @property
     def title(self) -> str:
-        return "Check the health of hosts, nodes and etcd"
+        return f"Check the cluster's compatibility with {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
-        checks = [check for name, check in health_gates.CONDITIONS.items() if name not in (*self.ignored, "pods")]
-        waits = [host_health.healthy(coordinator, host.name) for host in hosts]
-        if not any(waits):
-            coordinator.node_sample.reset()
-            waits = [await check(coordinator, HealthBaseline()) for check in checks]
-        if any(waits):
-            return wait_for_all(waits, 2.0)
-        compared = not {"pods", "errors"} <= {*self.ignored}
-        if compared and coordinator.records.require_cluster().health_baseline is None:
-            coordinator.publisher.update_cluster(health_baseline=await health_gates.measure_baseline(coordinator))
-        return Done("\n".join(await check_compatibility(coordinator, self.version))) if self.version else DONE
+        return Done("\n".join(await check_compatibility(coordinator, self.version)))
 
 
 @dataclass(frozen=True)

@@ -4,26 +4,23 @@ from __future__ import annotations
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.artifact_rules import PACKAGE_VERSION
-from kubefort.model.operation import ComponentUpgradeArguments, GateSettings
+from kubefort.model.operation import ComponentUpgradeArguments
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.versions import parse
 
+from kubefort_coordinator import rollout
 from kubefort_coordinator.cluster import runtimes
 from kubefort_coordinator.cluster.health.host_health import healthy
-from kubefort_coordinator.cluster.rollout_order import in_journalled_order
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.reconfigure import restart
-from kubefort_coordinator.operations.upgrade import plan as rollout
-from kubefort_coordinator.operations.upgrade.cluster_phases import CheckCluster
+from kubefort_coordinator.operations.upgrade.cluster import check_rollout
 from kubefort_coordinator.operations.upgrade.component_phases import RecordComponent, UpgradeComponent, is_override
 from kubefort_coordinator.operations.upgrade.etcd_phases import before_etcd
-from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
-from kubefort_coordinator.phases import change
 from kubefort_coordinator.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.phases.snapshots import SaveSnapshot, replication_phases
 from kubefort_coordinator.state.retention import BEFORE_UPGRADE
@@ -31,37 +28,24 @@ from kubefort_coordinator.util.text import format_names
 
 
 def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    component, version, plan = arguments.component, arguments.version, rollout.make_plan(arguments, coordinator)
+    component, version = arguments.component, arguments.version
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")
-    *gates, last = rollout.gates(arguments, plan)
-    planes = in_journalled_order(plan.control_planes, arguments.hosts)
-    workers = () if component == "etcd" else zip(plan.workers, gates, strict=True)
 
-    def batch_phases(hosts: tuple[str, ...], gate: GateSettings) -> tuple[Phase, ...]:
-        return (
-            HealthGate(rollout.single_host(hosts), hosts, settings=gate),
-            *restart.traffic_shift_phases(coordinator, hosts[0], [component]),
-            UpgradeComponent(rollout.single_host(hosts), hosts, component, version, requested_at, arguments.drain),
-        )
+    def step(batch: rollout.Batch) -> list[Phase]:
+        if component == "etcd" and not coordinator.publisher.spec(batch[0]).is_control_plane:
+            return []
+        return [UpgradeComponent("", component, version, requested_at, arguments.drain, hosts=batch)]
 
-    if ahead := _ahead(arguments, coordinator):  # gate after each host, because the first may be the unhealthy one
-        return tuple(phase for host in ahead for phase in (*batch_phases((host,), last)[1:], HealthGate(settings=last)))
-    return (
-        CheckCluster(),
-        *((TryArtifacts("", version, component, arguments.ignored_checks),) if is_override(component, version) else ()),
-        *(
-            (
-                SaveSnapshot(series=BEFORE_UPGRADE),
-                *replication_phases(coordinator),
-                *before_etcd(*_etcd(arguments, coordinator)),
-            )
-            if component == "etcd"
-            else ()
-        ),
-        *(phase for host in planes for phase in batch_phases((host,), arguments.gate)),
-        *(phase for batch, gate in workers for phase in batch_phases(batch, gate)),
-        *((RecordComponent(component=component, version=version),) if is_override(component, version) else ()),
-        HealthGate(settings=last),
+    if ahead := _ahead(arguments, coordinator):  # a repair, so the cluster need not be healthy
+        return rollout.phases(arguments, coordinator, step, order=[(host,) for host in ahead], restarts=[component])
+    bundled = is_override(component, version)
+    before: list[Phase] = [TryArtifacts("", version, component, arguments.ignored_checks)] if bundled else []
+    if component == "etcd":
+        before += (SaveSnapshot(series=BEFORE_UPGRADE), *replication_phases(coordinator))
+        before += before_etcd(*_etcd(arguments, coordinator))
+    after = [RecordComponent(component=component, version=version)] if bundled else []
+    return rollout.phases(
+        arguments, coordinator, step, restarts=[component], require_healthy=True, before=before, after=after
     )
 
 
@@ -81,13 +65,12 @@ def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> li
 def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record, version = coordinator.records.require_bootstrapped_cluster(), arguments.version
-    rollout.check(arguments, coordinator)
+    check_rollout(arguments, coordinator)
     if arguments.skipped:
         raise Refused(
             f"cannot skip {', '.join(arguments.skipped)} in a component upgrade",
             "bring the host back online, or remove it with `kfctl node remove`",
         )
-    coordinator.hosts.require_unpaused(*arguments.hosts)
     if record.upgrade is not None and not record.upgrade.done:
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
     if arguments.component == "containerd":
@@ -158,7 +141,7 @@ def begin(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
 
 def ended(coordinator: Coordinator) -> None:
     """Stop hosts from retrying the package installation, and clean up after the rollout."""
-    change.ended(coordinator)
+    rollout.ended(coordinator)
     end_smoke_tests(coordinator)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, containerd="")

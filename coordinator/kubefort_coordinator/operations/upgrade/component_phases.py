@@ -31,7 +31,6 @@ def is_override(component: str, version: str) -> bool:
 class UpgradeComponent(ChangeHosts):
     """Upgrade the component on all `hosts` at once. Drain first, except for etcd. `requested_at` names the restart."""
 
-    hosts: tuple[str, ...] = ()
     component: str = ""
     version: str = ""
     requested_at: str = ""
@@ -44,10 +43,6 @@ class UpgradeComponent(ChangeHosts):
         if self.component == "etcd":
             return f"Upgrade etcd on {format_names(self.hosts)}"
         return f"Drain {format_names(self.hosts)} and upgrade {self.component} to {self.version}"
-
-    @property
-    def targets(self) -> tuple[str, ...]:
-        return self.hosts
 
     @property
     def change_id(self) -> str:

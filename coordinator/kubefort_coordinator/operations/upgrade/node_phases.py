@@ -32,12 +32,6 @@ RETURN_TIMEOUT_S = 120.0
 """How long a worker that missed the first checks may be disconnected before its step pauses the upgrade."""
 
 
-def switch_version(coordinator: Coordinator, name: str, node_upgrade: NodeUpgradeState) -> None:
-    """Set the version that the host should run. Raises Refused if the host is paused."""
-    coordinator.hosts.require_unpaused(name)
-    coordinator.publisher.update_host(name, node_upgrade=node_upgrade, attempt=None)
-
-
 def has_switched(coordinator: Coordinator, name: str) -> bool:
     """Return whether the host has been instructed to run the upgrade's target version."""
     node_upgrade = coordinator.records.require_host(name).node_upgrade
@@ -73,7 +67,6 @@ class UpgradeNodes(ChangeHosts):
     """
 
     version: str = ""
-    hosts: tuple[str, ...] = ()
     settings: DrainSettings = field(default_factory=DrainSettings)
     ignored: tuple[str, ...] = ()
     checked: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
@@ -83,10 +76,6 @@ class UpgradeNodes(ChangeHosts):
     @property
     def title(self) -> str:
         return f"Drain and upgrade {format_names(self.hosts)} to {self.version}"
-
-    @property
-    def targets(self) -> tuple[str, ...]:
-        return self.hosts
 
     @property
     def poll_interval_s(self) -> float:

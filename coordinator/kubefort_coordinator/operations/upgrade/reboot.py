@@ -1,4 +1,4 @@
-"""The reboot operation: a rolling package update and reboot, with the order, drains and gates of an upgrade."""
+"""The reboot operation: a rolling package update and reboot."""
 
 from __future__ import annotations
 
@@ -6,55 +6,27 @@ from collections.abc import Iterator
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.reboot import RebootArguments, suspends_schedule
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster.rollout_order import in_journalled_order
+from kubefort_coordinator import rollout
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.upgrade import plan as rollout
-from kubefort_coordinator.operations.upgrade.cluster_phases import CheckCluster
-from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.reboot_phases import RebootNodes
-from kubefort_coordinator.phases import change
-from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.state.records import OperationRecord, RebootState
 from kubefort_coordinator.util.text import format_names
 
 
 def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    plan = rollout.make_plan(_rollout(arguments), coordinator)
-    *gates, last = rollout.gates(_rollout(arguments), plan)
-    return (
-        CheckCluster(ignored=arguments.gate.ignored),
-        *(
-            phase
-            for host in in_journalled_order(plan.control_planes, arguments.hosts)
-            for phase in (
-                _gate((host,), arguments.gate),
-                *shift_traffic_phases(coordinator, host),
-                RebootNodes(host, (host,), arguments),
-            )
-        ),
-        *(
-            phase
-            for batch, gate in zip(plan.workers, gates, strict=True)
-            for phase in (_gate(batch, gate), RebootNodes(rollout.single_host(batch), batch, arguments))
-        ),
-        _gate((), last),
+    return rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [RebootNodes(hosts=batch, arguments=arguments)],
+        require_healthy=True,
+        done=lambda name: coordinator.records.require_host(name).reboot.step == "done",
+        uncordon=True,
     )
-
-
-def _gate(hosts: tuple[str, ...], settings: GateSettings) -> HealthGate:
-    return HealthGate(rollout.single_host(hosts), hosts, settings=settings, reboot=True)
-
-
-def _rollout(arguments: RebootArguments) -> UpgradeArguments:
-    """Return the arguments as those of an upgrade to no version, for the functions that plan a rollout."""
-    shared = ("hosts", "max_unavailable", "gate", "groups", "skipped", "skip_unreachable")
-    return UpgradeArguments("", **{name: getattr(arguments, name) for name in shared})
 
 
 def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArguments:
@@ -62,14 +34,12 @@ def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgum
     coordinator.records.require_bootstrapped_cluster()
     if arguments.all == bool(arguments.hosts):
         raise InvalidInput("expected either host names or --all", "run `kfctl nodes` to list the hosts")
-    plan = rollout.resolve(_rollout(arguments), coordinator)
+    plan = rollout.resolve(arguments, coordinator)
     skipped = {*plan.skipped}
     hosts = [name for name in plan.hosts if name not in skipped]
     if arguments.if_required and not arguments.update:
         hosts = [name for name in hosts if _may_require_reboot(coordinator, name)]
-    return replace(
-        arguments, hosts=tuple(hosts), all=False, groups=plan.groups, skipped=plan.skipped, skip_unreachable=False
-    )
+    return replace(plan, hosts=tuple(hosts), all=False)
 
 
 def _may_require_reboot(coordinator: Coordinator, name: str) -> bool:
@@ -79,11 +49,8 @@ def _may_require_reboot(coordinator: Coordinator, name: str) -> bool:
 
 def check(arguments: RebootArguments, coordinator: Coordinator) -> None:
     """Raise Refused if a host cannot be rebooted now, and InvalidInput for invalid arguments."""
-    record, members = coordinator.records.require_cluster(), [host.name for host in coordinator.hosts.members()]
-    rollout.check(replace(_rollout(arguments), hosts=tuple(members)), coordinator)
-    if outside := sorted({*arguments.hosts} - {*members}):
-        raise Refused(f"{format_names(outside)} has not joined the cluster yet", "run `kfctl nodes` to check its state")
-    coordinator.hosts.require_unpaused(*arguments.hosts)
+    record = coordinator.records.require_cluster()
+    rollout.check(arguments, coordinator)
     if record.upgrade is not None and not record.upgrade.done:
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
 
@@ -103,10 +70,7 @@ def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[
     own = [host.name for host in hosts if host.address == coordinator.records.settings().address]
     if own and coordinator.store_kind == "sqlite":
         yield f"{own[0]} runs the only coordinator: the rollout continues, and kfctl works again, when it has booted"
-    if arguments.skipped:
-        yield f"unreachable and skipped: {format_names(arguments.skipped)}"
-    if absent := [name for name in arguments.hosts if not coordinator.sessions.session(name).connections]:
-        yield f"unreachable: {format_names(absent)}; to skip unreachable workers, pass --on-unreachable=skip"
+    yield from rollout.warnings(arguments, coordinator)
 
 
 def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
@@ -128,7 +92,7 @@ def begin(arguments: RebootArguments, coordinator: Coordinator) -> None:
 
 def ended(coordinator: Coordinator) -> None:
     """Withdraw the requests, so that no host updates or reboots later. A resume drains the host and asks again."""
-    change.ended(coordinator)
+    rollout.ended(coordinator)
     for host in coordinator.hosts.members():
         coordinator.timers.reset("reboot", host.name)
         if host.reboot.request is not None:
@@ -150,7 +114,7 @@ OPERATION_TYPE = OperationType(
     satisfied=satisfied,
     check=check,
     begin=begin,
-    rechecks=(HealthGate.name,),  # a resume repeats only the phases of a single host, and not those of a batch
+    rechecks=("gate",),  # a resume repeats only the phases of a single host, and not those of a batch
     resumed_by_request=resumed_by_request,
     ended=ended,
     warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),

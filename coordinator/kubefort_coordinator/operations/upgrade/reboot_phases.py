@@ -26,7 +26,7 @@ from kubefort_coordinator.cluster import cordon, etcd_members
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
-from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, wait_concurrently
+from kubefort_coordinator.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
 from kubefort_coordinator.operations.upgrade import node_phases
 from kubefort_coordinator.state.records import RebootState
 from kubefort_coordinator.util.text import first_lines, format_names
@@ -46,18 +46,13 @@ def _status(coordinator: Coordinator, name: str) -> NodeStatus | None:
 
 
 @dataclass(frozen=True)
-class RebootNodes(Phase):
+class RebootNodes(BatchPhase):
     """Drain, update, reboot and release all `hosts` at once. The next health gate checks that they stay healthy."""
 
-    hosts: tuple[str, ...] = ()
     arguments: RebootArguments = field(default_factory=RebootArguments)
     finished: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "reboot-nodes"
     deadline: ClassVar[float] = 86400.0
-
-    @property
-    def batch(self) -> tuple[str, ...]:
-        return self.hosts
 
     @property
     def title(self) -> str:
@@ -69,8 +64,7 @@ class RebootNodes(Phase):
         try:
             outcome = await wait_concurrently(self.hosts, step, self.finished, node_phases.POLL_INTERVAL_S)
         except _Stuck as error:
-            running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
-            id = next((each.id for each in running if each.kind == "reboot"), "ID")
+            id = self.operation_id(coordinator)
             resume = f"then run `kfctl operation resume {id}`; no other host is rebooted until then"
             return Pause(error.message, f"{error.hint}\n{resume}")
         if not isinstance(outcome, Done):

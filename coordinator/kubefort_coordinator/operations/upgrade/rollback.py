@@ -14,39 +14,32 @@ from kubefort.model.operation import UpgradeArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import minor_of
 
+from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import run_modes, version_of
 from kubefort_coordinator.desired.version_overrides import etcd_version
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.upgrade import plan as rollout
 from kubefort_coordinator.operations.upgrade.cluster_phases import CommitVersion, CompleteUpgrade
-from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
 from kubefort_coordinator.operations.upgrade.rollback_phases import DistributePreviousArtifacts, RollBackNodes
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.state.records import HostRecord, UpgradeRecord
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     recorded = coordinator.records.require_cluster().upgrade
     plan = recorded if recorded and recorded.rollback else make_plan(arguments, coordinator)
-    version, drain = plan.old, arguments.drain
-    steps: list[tuple[Phase, ...]] = [
-        *((RollBackNodes(rollout.single_host(batch), version, batch, drain),) for batch in plan.workers),
-        *(
-            (*shift_traffic_phases(coordinator, host), RollBackNodes(host, version, (host,), drain))
-            for host in plan.control_planes
-        ),
-    ]
-    return (
-        DistributePreviousArtifacts(version=version),
-        *((CommitVersion(version=version), ApplyObjects(), ApplyCoreComponents()) if plan.adopted else ()),
-        # Gate after each batch, not before it, because the first host may be the unhealthy one.
-        *(phase for step in steps for phase in (*step, HealthGate(settings=arguments.gate))),
-        CompleteUpgrade(),
+    version = plan.old
+    cluster_wide = (CommitVersion(version=version), ApplyObjects(), ApplyCoreComponents()) if plan.adopted else ()
+    reverse = rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [RollBackNodes(hosts=batch, version=version, settings=arguments.drain)],
+        order=[*plan.workers, *((host,) for host in plan.control_planes)],
+        before=(DistributePreviousArtifacts(version=version), *cluster_wide),
     )
+    return (*reverse, CompleteUpgrade())
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import partial
 from typing import ClassVar
 
 from kubefort.model.operation import DrainSettings
@@ -15,9 +14,9 @@ from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.cluster import cordon, etcd_members
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Outcome, Phase, wait_concurrently
 from kubefort_coordinator.operations.upgrade.cluster_phases import DistributeArtifacts, plan_of
-from kubefort_coordinator.operations.upgrade.node_phases import drain_host, has_switched, label_node, switch_version
+from kubefort_coordinator.operations.upgrade.node_phases import drain_host, has_switched, label_node
+from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
@@ -46,34 +45,34 @@ class DistributePreviousArtifacts(DistributeArtifacts):
 
 
 @dataclass(frozen=True)
-class RollBackNodes(Phase):
+class RollBackNodes(ChangeHosts):
     """Cordon, drain, roll back and release all `hosts` at once."""
 
     version: str = ""
-    hosts: tuple[str, ...] = ()
     settings: DrainSettings = field(default_factory=DrainSettings)
-    finished: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "roll-back-nodes"
     deadline: ClassVar[float] = 86400.0
-
-    @property
-    def batch(self) -> tuple[str, ...]:
-        return self.hosts
+    reverts: ClassVar[bool] = False
 
     @property
     def title(self) -> str:
         return f"Drain and roll back {format_names(self.hosts)} to {self.version}"
 
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        return await wait_concurrently(self.hosts, partial(self._roll_back_host, coordinator), self.finished)
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        if not has_switched(coordinator, host.name):
+            return {}
+        return {"node_upgrade": NodeUpgradeState(plan_of(coordinator).new), "attempt": None}
 
-    async def _roll_back_host(self, coordinator: Coordinator, name: str) -> str:
-        if has_switched(coordinator, name):
-            if wait := await self._drain(coordinator, name):
-                return wait
-            switch_version(coordinator, name, NodeUpgradeState(plan_of(coordinator).new))
-        if wait := await host_health.node(coordinator, name, self.version):
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        if wait := await self._drain(coordinator, host.name):
             return wait
+        coordinator.hosts.require_unpaused(host.name)
+        return ""
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.node(coordinator, name, self.version)
+
+    async def finish(self, coordinator: Coordinator, name: str) -> str:
         await label_node(coordinator, name, self.version)
         await cordon.release(coordinator, name)
         return ""

@@ -5,45 +5,32 @@ from __future__ import annotations
 from pathlib import Path
 
 import kubefort
-import msgspec
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SelfUpgradeArguments
 
+from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts import packages
-from kubefort_coordinator.cluster import vip
-from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.store import alone
 from kubefort_coordinator.operations.ha.store_phases import LeaveEtcd
-from kubefort_coordinator.operations.upgrade.plan import single_host
 from kubefort_coordinator.operations.upgrade.self_upgrade_phases import AddPackages, InstallPackages
-from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
-
-
-def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUpgradeArguments:
-    """Choose the hosts and their order. `phases` moves the coordinator's host to the front."""
-    hosts = arguments.hosts or [host.name for host in coordinator.hosts.members()]
-    return msgspec.structs.replace(arguments, hosts=rollout_order(coordinator, hosts))
 
 
 def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    planes = [name for name in arguments.hosts if coordinator.records.require_host(name).role == CONTROL_PLANE]
-    singly = dict.fromkeys((*_coordinator_host(arguments, coordinator), *planes))
-    workers = [name for name in arguments.hosts if name not in singly]
-
-    def install(*hosts: str) -> Phase:
-        return InstallPackages(single_host(hosts), hosts, arguments.version, arguments.rollback_timeout_s)
-
-    work = (
-        AddPackages(version=arguments.version, directories=arguments.directories),
-        *(phase for host in singly for phase in (*shift_traffic_phases(coordinator, host), install(host))),
-        *(install(*batch) for batch in upgrades.batches(workers, arguments.max_unavailable)),
+    first = _coordinator_host(arguments, coordinator)
+    others = rollout.batches(arguments, coordinator, (name for name in arguments.hosts if name not in first))
+    work = rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [InstallPackages("", arguments.version, arguments.rollback_timeout_s, hosts=batch)],
+        order=[*((name,) for name in first), *others],
+        before=[AddPackages(version=arguments.version, directories=arguments.directories)],
     )
+    planes = any(coordinator.records.require_host(name).role == CONTROL_PLANE for name in arguments.hosts)
     # An older coordinator may be unable to read what a newer one writes.
     return alone(coordinator, *work) if planes else work
 
@@ -57,8 +44,7 @@ def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator)
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise an error if the new or rollback packages are missing, or the coordinator would not be upgraded."""
     coordinator.records.require_bootstrapped_cluster()
-    coordinator.hosts.require_unpaused(*arguments.hosts)
-    upgrades.max_unavailable_count(arguments.max_unavailable, len(arguments.hosts))
+    rollout.check(arguments, coordinator)
     if not 10 <= arguments.rollback_timeout_s <= 900:
         raise InvalidInput(
             f"--rollback-timeout is out of range: {arguments.rollback_timeout_s} s", "use a value between 10s and 15m"
@@ -80,7 +66,7 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
 
 def ended(coordinator: Coordinator) -> None:
     """Clear the errors, which have been reported, so that the next operation retries."""
-    vip.clear_preferences(coordinator)
+    rollout.ended(coordinator)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, self_upgrade_error="")
 
@@ -91,8 +77,9 @@ OPERATION_TYPE = OperationType(
     title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
-    resolve=resolve,
+    resolve=rollout.resolve,
     check=check,
     rechecks=(LeaveEtcd.name,),
     ended=ended,
+    warnings=rollout.warnings,
 )

@@ -16,7 +16,7 @@ from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.cluster.self_upgrade import version_of
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, wait_for_all
+from kubefort_coordinator.engine.phase import DONE, BatchPhase, Outcome, Phase, wait_for_all
 from kubefort_coordinator.util.text import format_names
 
 
@@ -43,18 +43,13 @@ class AddPackages(Phase):
 
 
 @dataclass(frozen=True)
-class InstallPackages(Phase):
+class InstallPackages(BatchPhase):
     """Upgrade healthy hosts at once, with automatic rollback, and wait until they are healthy on the new version."""
 
-    hosts: tuple[str, ...] = ()
     version: str = ""
     rollback_timeout_s: int = 0
     name: ClassVar[str] = "install-packages"
     deadline: ClassVar[float] = 1800.0
-
-    @property
-    def batch(self) -> tuple[str, ...]:
-        return self.hosts
 
     @property
     def title(self) -> str:

@@ -50,15 +50,21 @@ class FleetCARecord(Document, frozen=True):
 
 
 class HealthBaseline(Document, frozen=True):
-    """The problems that the cluster already had before an upgrade.
+    """The problems that the cluster already had before a rollout.
 
     Attributes:
         ready_pods: Workload → number of ready pods, for each workload that had too few.
         error_ratio: The fraction of API requests that failed with a server error.
+        nodes, api_servers, etcd_members: The names of those that were unhealthy.
+        unmeasured: The checks that could not be made, so that there is nothing to compare with.
     """
 
     ready_pods: dict[str, int] = {}
     error_ratio: float = 0.0
+    nodes: tuple[str, ...] = ()
+    api_servers: tuple[str, ...] = ()
+    etcd_members: tuple[str, ...] = ()
+    unmeasured: tuple[str, ...] = ()
 
 
 class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
@@ -201,6 +207,7 @@ class ClusterRecord(Document, frozen=True):
         key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
         renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
         revision: The etcd revision at `revision_time`. It decreases only if older data is restored.
+        health_baseline, tolerated_problems: What the gates compare with; see kubefort_coordinator.rollout.gate.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
     """
@@ -229,6 +236,7 @@ class ClusterRecord(Document, frozen=True):
     revision_time: float = 0.0
     store_epoch: int = 0
     health_baseline: HealthBaseline | None = None
+    tolerated_problems: HealthBaseline | None = None
     overrides: dict[str, str] = {}
     service_keys: ServiceKeys = ServiceKeys()
     unconfirmed: bool = False

@@ -194,7 +194,9 @@ async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_mat
     cluster: Replicated, tmp_path: Path
 ) -> None:
     packages = (release(tmp_path, OLD), release(tmp_path, kubefort.__version__))
-    state = await cluster.perform("self-upgrade", SelfUpgradeArguments(kubefort.__version__, ("cp-1",), packages))
+    state = await cluster.perform(
+        "self-upgrade", SelfUpgradeArguments(kubefort.__version__, hosts=("cp-1",), directories=packages)
+    )
     coordinator = await cluster.connected()
     assert (state.status, bool(state.phases[-1].warnings), coordinator.store_kind) == ("succeeded", True, "sqlite")
     assert await replication.return_due(coordinator) is None
@@ -217,7 +219,9 @@ async def test_rolled_back_self_upgrade_continues_from_the_state_before_its_migr
 
     own.fault, own.remembers = stay_old, True
     packages = (release(tmp_path, OLD), release(tmp_path, kubefort.__version__))
-    state = await cluster.running.start("self-upgrade", SelfUpgradeArguments(kubefort.__version__, (), packages))
+    state = await cluster.running.start(
+        "self-upgrade", SelfUpgradeArguments(kubefort.__version__, hosts=(), directories=packages)
+    )
     await cluster.wait(lambda _: own.specs[-1].self_upgrade)
     await cluster.stop()
     newer = (*migrations.MIGRATIONS, lambda store: store.put("cluster", "cluster", b"the new format"))

@@ -176,8 +176,8 @@ async def test_what_was_stored_before_the_keys_is_not_rolled_out(coordinator: Co
     assert state(coordinator) == before
     checks: list[Callable[[], None]] = [
         lambda: upgrade.check_bundle(UpgradeArguments(OTHER), coordinator),
-        lambda: component.check(ComponentUpgradeArguments(OTHER, ("cp", "w"), component="kubelet"), coordinator),
-        lambda: self_upgrade.check(SelfUpgradeArguments("2.0", ("cp",)), coordinator),
+        lambda: component.check(ComponentUpgradeArguments(OTHER, hosts=("cp", "w"), component="kubelet"), coordinator),
+        lambda: self_upgrade.check(SelfUpgradeArguments("2.0", hosts=("cp",)), coordinator),
     ]
     for check in checks:
         with pytest.raises(Refused):

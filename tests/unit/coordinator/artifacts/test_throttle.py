@@ -20,7 +20,7 @@ def test_downloads_share_the_rate_and_idle_time_earns_no_burst() -> None:
 @pytest.mark.parametrize(("status", "found"), [("running", 5000), ("succeeded", 0), ("aborted", 0)])
 def test_limit_applies_only_while_the_upgrade_runs(tmp_path: Path, status: OperationStatus, found: int) -> None:
     records = Records(SqliteStore(tmp_path / "db"))
-    arguments = msgspec.to_builtins(UpgradeArguments("v1.36.2", (), bandwidth=5000))
+    arguments = msgspec.to_builtins(UpgradeArguments("v1.36.2", hosts=(), bandwidth=5000))
     records.put_operation(OperationRecord(OperationState("upgrade-1", "upgrade", "", status, ()), arguments))
     assert limit(records) == found
     records.store.close()

@@ -243,7 +243,7 @@ async def test_healthy_member_is_rebuilt_only_with_force(cluster: Cluster) -> No
 async def test_self_upgrade_waits_if_etcd_cannot_tolerate_stopping_the_member(cluster: Cluster) -> None:
     cluster.hanging.add("cp3")
     cluster.report("cp3")
-    outcome = await InstallPackages("cp1", ("cp1",), "2.0", 60).run(cluster.coordinator)
+    outcome = await InstallPackages("cp1", "2.0", 60).run(cluster.coordinator)
     assert isinstance(outcome, Wait)
     assert outcome.what.startswith("etcd to ")
 

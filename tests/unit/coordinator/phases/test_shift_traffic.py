@@ -58,7 +58,7 @@ async def test_vip_stays_if_no_other_host_is_eligible(fleet: Fleet) -> None:
 
 async def test_vip_stays_on_a_host_that_is_already_upgraded(fleet: Fleet) -> None:
     fleet.coordinator.publisher.update_host("cp1", version="v1.37.0")
-    assert await HandOverVirtualIP("cp1", "v1.37.0").run(fleet.coordinator) == DONE
+    assert await HandOverVirtualIP("cp1", lambda name: name == "cp1").run(fleet.coordinator) == DONE
     assert fleet.holder == "cp1"
 
 

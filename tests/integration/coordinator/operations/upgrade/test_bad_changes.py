@@ -119,7 +119,7 @@ async def test_component_is_tried_before_any_node_is_drained(running: Running) -
     await cluster(running, SMALL)
     add(running, PATCH)
     running.world.host_named("w-1").fault = stuck(BAD_IMAGE, tried)
-    wanted = ComponentUpgradeArguments(PATCH, NAMES, component="kubelet")
+    wanted = ComponentUpgradeArguments(PATCH, hosts=NAMES, component="kubelet")
     assert (await running.end((await running.start("upgrade-component", wanted)).id)).status == "failed"
     smoke_test = next(each.smoke_test for each in running.world.host_named("w-1").specs if each.smoke_test)
     assert [(each.name, each.version) for each in smoke_test.artifacts] == [("kubelet", PATCH)]

@@ -28,7 +28,7 @@ def add(running: Running, version: str, etcd: str = "3.6.13") -> None:
 
 
 async def upgrade_component(running: Running, component: UpgradableComponent, version: str) -> None:
-    wanted = ComponentUpgradeArguments(version, ALL_HOSTS, gate=GateSettings(0.0), component=component)
+    wanted = ComponentUpgradeArguments(version, hosts=ALL_HOSTS, gate=GateSettings(0.0), component=component)
     state = await running.end((await running.start("upgrade-component", wanted)).id)
     assert state.status == "succeeded", state.error
 

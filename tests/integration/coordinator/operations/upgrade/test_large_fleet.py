@@ -41,7 +41,9 @@ async def fleet(directory: Path) -> AsyncIterator[tuple[Running, SimulatedFleet]
 async def test_order_batches_and_limits_hold(fleet: tuple[Running, SimulatedFleet]) -> None:
     running, agents = fleet
     canaries, workers = ("w-0007", "w-0030"), [name for name in names(HOSTS) if name.startswith("w")]
-    wanted = UpgradeArguments(NEW, names(HOSTS), "25%", gate=GateSettings(0.0), groups=(canaries,))
+    wanted = UpgradeArguments(
+        NEW, hosts=names(HOSTS), max_unavailable="25%", gate=GateSettings(0.0), groups=(canaries,)
+    )
     ended = await running.end((await running.start("upgrade", wanted)).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert {host.version for host in agents.hosts} == {NEW}

@@ -38,7 +38,7 @@ async def refusal(running: Running, kind: str, request: object) -> str:
 
 
 def requests() -> dict[str, object]:
-    component = ComponentUpgradeArguments(NEW, ("cp-1",), component="etcd")
+    component = ComponentUpgradeArguments(NEW, hosts=("cp-1",), component="etcd")
     return {"upgrade": options(("cp-1",)), "upgrade-component": component}
 
 

@@ -73,7 +73,7 @@ class Machines:
         )
 
     async def reboot(self, *hosts: str, **options: Any) -> OperationState:
-        return await self.run(RebootArguments(hosts, not hosts, **options))
+        return await self.run(RebootArguments(hosts=hosts, all=not hosts, **options))
 
     async def run(self, arguments: RebootArguments) -> OperationState:
         state = await self.running.start("reboot", replace(arguments, gate=GateSettings(0.0)))
@@ -132,7 +132,7 @@ async def test_a_host_that_does_not_return_pauses_and_is_not_rebooted_again(runn
     hosts = await machines(running, SMALL)
     hosts.dead.add("w-1")
     coordinator = running.world.coordinator
-    state = await running.start("reboot", RebootArguments(("w-1", "w-2"), gate=GateSettings(0.0)))
+    state = await running.start("reboot", RebootArguments(hosts=("w-1", "w-2"), gate=GateSettings(0.0)))
     await running.world.until(lambda: bool(hosts.log))
     clock: Callable[[], float] = coordinator.monotonic
     coordinator.monotonic = lambda: clock() + 1300
@@ -148,7 +148,7 @@ async def test_a_host_that_does_not_return_pauses_and_is_not_rebooted_again(runn
 async def test_a_drain_keeps_the_cordon_that_a_stopped_reboot_left(running: Running) -> None:
     hosts, coordinator = await machines(running, SMALL), running.world.coordinator
     hosts.dead.add("w-1")
-    state = await running.start("reboot", RebootArguments(("w-1",), gate=GateSettings(0.0)))
+    state = await running.start("reboot", RebootArguments(hosts=("w-1",), gate=GateSettings(0.0)))
     await running.world.until(lambda: bool(hosts.log))
     running.world.server.runner.abort(state.id)
     assert (await running.end((await running.start("drain", NodeArguments("w-1"))).id)).status == "succeeded"
@@ -173,7 +173,7 @@ async def test_a_delayed_reboot_is_withdrawn_while_another_etcd_member_is_down(r
     hosts, world, etcd = await machines(running, ENTRIES[:3]), running.world, running.fakes.etcd
     host = world.host_named("cp-3")
     host.fault = lambda spec, status: replace(status, boot_id="boot-0")  # an inhibitor delays it
-    state = await running.start("reboot", RebootArguments(("cp-3",), gate=GateSettings(0.0)))
+    state = await running.start("reboot", RebootArguments(hosts=("cp-3",), gate=GateSettings(0.0)))
     await world.until(lambda: world.coordinator.publisher.spec("cp-3").reboot is not None)
     etcd.sick.update(etcd.members_[1].client_urls)
     await world.until(lambda: world.coordinator.publisher.spec("cp-3").reboot is None)
@@ -204,7 +204,7 @@ async def test_an_aborted_request_does_not_reach_a_host_that_returns_later(runni
     hosts = await machines(running, SMALL)
     world, host = running.world, running.world.host_named("w-1")
     host.fault = lambda spec, status: replace(status, boot_id="boot-0")  # it never acts
-    state = await running.start("reboot", RebootArguments(("w-1",), gate=GateSettings(0.0)))
+    state = await running.start("reboot", RebootArguments(hosts=("w-1",), gate=GateSettings(0.0)))
     await world.until(lambda: world.coordinator.publisher.spec("w-1").reboot is not None)
     await host.stop()
     world.server.runner.abort(state.id)
@@ -231,8 +231,8 @@ async def test_a_coordinator_that_dies_at_every_write_reboots_each_host_once(run
 async def test_warnings_refusals_and_unreachable_workers(running: Running) -> None:
     hosts = await machines(running, SMALL)
     for names, count in ((("cp-1",), 1), (("w-1",), 0)):
-        assert len((await running.start("reboot", RebootArguments(names), dry_run=True)).warnings) == count
-    for arguments in (RebootArguments(), RebootArguments(("w-1",), True), RebootArguments(("w-9",))):
+        assert len((await running.start("reboot", RebootArguments(hosts=names), dry_run=True)).warnings) == count
+    for arguments in (RebootArguments(), RebootArguments(hosts=("w-1",), all=True), RebootArguments(hosts=("w-9",))):
         with pytest.raises(grpc.aio.AioRpcError):
             await running.start("reboot", arguments)
     await running.world.host_named("w-1").stop()

@@ -15,8 +15,8 @@ from kubefort_coordinator.cluster import preflight, unchecked
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import Outcome, Wait
 from kubefort_coordinator.operations.upgrade import node_phases
-from kubefort_coordinator.operations.upgrade.cluster_phases import CheckCluster
 from kubefort_coordinator.phases.hosts import PreflightMembers
+from kubefort_coordinator.rollout.gate import CheckCluster
 
 from tests.support.coordinator.agent import Checks
 from tests.support.coordinator.running import Running

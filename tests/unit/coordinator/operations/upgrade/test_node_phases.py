@@ -10,13 +10,15 @@ from kubefort.errors import Refused, Unavailable
 from kubefort.model.bundle import Manifest
 from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
+from kubefort_coordinator import rollout
 from kubefort_coordinator.cluster import etcd_members as membership
 from kubefort_coordinator.cluster.health.host_health import not_converged, stable
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
+from kubefort_coordinator.operations.upgrade.cluster import make_plan
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
-from kubefort_coordinator.operations.upgrade.plan import gates, make_plan
 from kubefort_coordinator.operations.upgrade.rollback_phases import RollBackNodes
+from kubefort_coordinator.rollout.gate import HealthGate
 from kubefort_coordinator.state.records import NodeUpgradeState, UpgradeRecord
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet
@@ -50,7 +52,7 @@ async def test_no_member_restarts_while_another_is_unhealthy(fleet: Fleet) -> No
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(sick=(3,)), lambda *_: Empty()
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
     coordinator.publisher.update_host("cp1", etcd=membership, node_upgrade=NodeUpgradeState(NEW))
-    outcome = await UpgradeNodes("cp1", NEW, ("cp1",)).run(coordinator)
+    outcome = await UpgradeNodes("cp1", NEW).run(coordinator)
     assert isinstance(outcome, Wait)
     assert "1 of the other etcd members are healthy, and 2 are needed" in outcome.what
     assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
@@ -85,13 +87,17 @@ async def test_workers_are_batched_by_group(fleet: Fleet, changes: dict[str, Any
     assert make_plan(arguments, fleet.coordinator).workers == tuple(map(tuple, batches.split()))
 
 
-def test_gate_after_the_canaries_uses_the_soak_time() -> None:
-    plan = UpgradeRecord("v1.36.2", NEW, HOSTS, (("a",), ("b",), ("c", "d"), ("e",)))
-    gate = GateSettings(settle_s=2.0, soak_s=3600.0)
-    arguments = UpgradeArguments(NEW, (), gate=gate, groups=(("a", "b"), ("c", "d")))
-    assert [each.settle_s for each in gates(arguments, plan)] == [2.0, 2.0, 3600.0, 2.0, 2.0]
-    only = msgspec.structs.replace(plan, workers=(("a", "b"),))
-    assert [each.settle_s for each in gates(arguments, only)] == [2.0, 3600.0]
+async def test_gate_after_the_canaries_uses_the_soak_time(fleet: Fleet) -> None:
+    arguments = UpgradeArguments(NEW, gate=GateSettings(settle_s=2.0, soak_s=3600.0), groups=(("a", "b"), ("c", "d")))
+
+    def settle_times(*order: rollout.Batch) -> list[float]:
+        phases = rollout.phases(
+            arguments, fleet.coordinator, lambda batch: [UpgradeNodes(hosts=batch)], order=order, require_healthy=True
+        )
+        return [each.settings.settle_s for each in phases if isinstance(each, HealthGate)]
+
+    assert settle_times(("a",), ("b",), ("c", "d"), ("e",)) == [2.0, 2.0, 3600.0, 2.0, 2.0]
+    assert settle_times(("a", "b")) == [2.0, 3600.0]
 
 
 async def test_rollback_is_refused_once_all_etcd_members_run_the_next_minor(fleet: Fleet) -> None:
@@ -108,7 +114,7 @@ async def test_rollback_is_refused_once_all_etcd_members_run_the_next_minor(flee
             return Manifest(version, {"v1.36.2": "3.5.9", NEW: "3.6.13"}[version], ())
 
     coordinator.bundles = Bundles()
-    wanted = UpgradeArguments("v1.36.2", (*HOSTS, "w1"), rollback=True)
+    wanted = UpgradeArguments("v1.36.2", hosts=(*HOSTS, "w1"), rollback=True)
     coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("w1",),), "before.db"))
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
     steps: tuple[UpgradeStep, ...] = ("node", "node", "artifacts")
@@ -138,11 +144,11 @@ async def test_host_rolls_back_if_its_api_server_never_started(fleet: Fleet) -> 
 
     coordinator.etcd, coordinator.kubernetes = lambda *_: Etcd(), lambda *_: Dead()
     coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS))
-    assert isinstance(await RollBackNodes("cp1", "v1.36.2", ("cp1",)).run(coordinator), Wait)
+    assert isinstance(await RollBackNodes("cp1", "v1.36.2").run(coordinator), Wait)
     assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
 
 
 async def test_virtual_ip_holder_is_the_last_control_plane_host(fleet: Fleet) -> None:
-    plan = make_plan(UpgradeArguments(NEW, (*HOSTS, "w1"), "1"), fleet.coordinator)
+    plan = make_plan(rollout.resolve(UpgradeArguments(NEW, hosts=(*HOSTS, "w1")), fleet.coordinator), fleet.coordinator)
     assert plan.control_planes == ("cp2", "cp3", "cp1")
     assert plan.workers == (("w1",),)

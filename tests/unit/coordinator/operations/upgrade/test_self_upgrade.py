@@ -23,7 +23,7 @@ from tests.support.signing import release
 
 HOSTS = ("w1", "cp1", "cp2", "w2")
 FACTS = Facts("", "", "", architecture="x86_64")
-INSTALL = InstallPackages("w1", ("w1",), "2.0", 60)
+INSTALL = InstallPackages("w1", "2.0", 60)
 
 
 def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: bool = True) -> None:
@@ -50,23 +50,23 @@ def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
 
 
 def test_coordinator_is_always_upgraded_first(coordinator: Coordinator) -> None:
-    phases = self_upgrade.phases(SelfUpgradeArguments("2.0", HOSTS, max_unavailable="2"), coordinator)
+    phases = self_upgrade.phases(SelfUpgradeArguments("2.0", hosts=HOSTS, max_unavailable="2"), coordinator)
     assert [each.hosts for each in phases if isinstance(each, InstallPackages)] == [("cp2",), ("cp1",), ("w1", "w2")]
     with pytest.raises(Refused, match=r"coordinator.*first"):
-        self_upgrade.check(SelfUpgradeArguments("2.0", ("w1",)), coordinator)
+        self_upgrade.check(SelfUpgradeArguments("2.0", hosts=("w1",)), coordinator)
 
 
 def test_upgrade_requires_rollback_packages(coordinator: Coordinator) -> None:
     coordinator.packages.prune({"2.0"})
     with pytest.raises(Refused, match=r"no packages for Kubefort 1\.0"):
-        self_upgrade.check(SelfUpgradeArguments("2.0", HOSTS), coordinator)
+        self_upgrade.check(SelfUpgradeArguments("2.0", hosts=HOSTS), coordinator)
 
 
 def test_upgrade_requires_a_package_for_every_architecture(coordinator: Coordinator) -> None:
     facts = msgspec.structs.replace(FACTS, architecture="s390x")
     coordinator.records.put_host(msgspec.structs.replace(coordinator.records.require_host("w2"), facts=facts))
     with pytest.raises(Refused, match=r"w2.*s390x"):
-        self_upgrade.check(SelfUpgradeArguments("2.0", HOSTS), coordinator)
+        self_upgrade.check(SelfUpgradeArguments("2.0", hosts=HOSTS), coordinator)
 
 
 def test_corrupt_release_is_rejected(coordinator: Coordinator, tmp_path: Path) -> None:

@@ -1,27 +1,83 @@
-"""The health gate between upgrade batches: wait until the cluster stays healthy, or pause the operation."""
+"""The phases that guard a rollout: the health baseline at its start, and the gate between its batches."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import ClassVar
 
 from kubefort.errors import Unavailable
 from kubefort.model import windows
-from kubefort.model.operation import GateSettings
+from kubefort.model.operation import GateName, GateSettings
 
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster import cordon
-from kubefort_coordinator.cluster.health import health_gates
+from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Phase, Wait
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.state.records import HealthBaseline
 from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 2.0
 INITIAL_POLL_INTERVAL_S = 0.5
 """The initial poll interval while the cluster is unhealthy, usually because a pod is still starting."""
+
+
+@dataclass(frozen=True)
+class CheckCluster(Phase):
+    """Wait until hosts, nodes and etcd are healthy before changing anything, and record the health baseline.
+
+    An operation clears the baseline when it begins, unless it continues the work of an earlier one.
+    """
+
+    ignored: tuple[GateName, ...] = ()
+    name: ClassVar[str] = "check-cluster"
+    deadline: ClassVar[float] = 120.0
+    timeout_hint: ClassVar[str] = (
+        "run `kfctl doctor` and fix the problem; an upgrade of Kubernetes and a reboot can skip unreachable workers "
+        "with --on-unreachable=skip"
+    )
+
+    @property
+    def title(self) -> str:
+        return "Check the health of hosts, nodes and etcd"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
+        checks = [check for name, check in health_gates.CONDITIONS.items() if name not in (*self.ignored, "pods")]
+        waits = [host_health.healthy(coordinator, host.name) for host in hosts]
+        if not any(waits):
+            coordinator.node_sample.reset()
+            waits = [await check(coordinator, HealthBaseline()) for check in checks]
+        if any(waits):
+            return wait_for_all(waits, 2.0)
+        compared = not {"pods", "errors"} <= {*self.ignored}
+        if compared and coordinator.records.require_cluster().health_baseline is None:
+            coordinator.publisher.update_cluster(health_baseline=await health_gates.measure_baseline(coordinator))
+        return DONE
+
+
+@dataclass(frozen=True)
+class RecordProblems(Phase):
+    """Record what is already wrong with the cluster, which the gates then tolerate. Never waits for it to recover.
+
+    The record is apart from the baseline of CheckCluster, which a paused upgrade needs again after a repair.
+    """
+
+    ignored: tuple[GateName, ...] = ()
+    name: ClassVar[str] = "record-health"
+
+    @property
+    def title(self) -> str:
+        return "Record the health of the cluster"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        found = await health_gates.measure_problems(coordinator, self.ignored)
+        coordinator.publisher.update_cluster(tolerated_problems=found)
+        skipped = ", ".join(found.unmeasured)
+        return Done(f"these health checks got no answer, so the gates skip them: {skipped}") if skipped else DONE
 
 
 @dataclass
@@ -45,12 +101,19 @@ class GateState:
 
 @dataclass(frozen=True)
 class HealthGate(Phase):
-    """Wait for a healthy cluster before upgrading `hosts`, unless they run `version`. A final gate has no `hosts`."""
+    """Wait for the maintenance window and a healthy cluster before changing `hosts`. A final gate has no `hosts`.
+
+    Attributes:
+        tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
+        done: Returns whether a host needs no change. If none of `hosts` needs one, the gate does not wait.
+        uncordon: First release `hosts` if they are still cordoned since a pause. Pods may be waiting for them.
+    """
 
     hosts: tuple[str, ...] = ()
-    version: str = ""
     settings: GateSettings = field(default_factory=GateSettings)
-    reboot: bool = False
+    tolerant: bool = False
+    done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
+    uncordon: bool = False
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
     name: ClassVar[str] = "gate"
     deadline: ClassVar[float] = 30 * 86400.0
@@ -61,13 +124,10 @@ class HealthGate(Phase):
 
     @property
     def title(self) -> str:
-        before = (
-            f" before {'rebooting' if self.reboot else 'upgrading'} {format_names(self.hosts)}" if self.hosts else ""
-        )
-        return f"Check cluster health{before}"
+        return "Check cluster health" + (f" before changing {format_names(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if self.hosts and all(self._is_done(coordinator, name) for name in self.hosts):
+        if self.hosts and all(map(self.done, self.hosts)):
             return DONE
         if opening := self._opening(coordinator):
             return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0)
@@ -87,17 +147,12 @@ class HealthGate(Phase):
             return DONE
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
             return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()))
-        resume, start = ("operation resume ID", "node reboot") if self.reboot else ("upgrade resume", "upgrade apply")
         return Pause(
             f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
-            f"run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run `kfctl {resume}`; "
-            f"to skip a health check, re-run `kfctl {start}` with --ignore-gates NAME",
+            "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run "
+            f"`kfctl operation resume {self.operation_id(coordinator)}`; "
+            "to skip a health check, re-run the command with --ignore-gates NAME",
         )
-
-    def _is_done(self, coordinator: Coordinator, name: str) -> bool:
-        if self.reboot:
-            return coordinator.records.require_host(name).reboot.step == "done"
-        return coordinator.hosts.has_version(name, self.version)
 
     def _opening(self, coordinator: Coordinator) -> datetime | None:
         if not self.hosts or self.watch.begun is not None:
@@ -113,11 +168,12 @@ class HealthGate(Phase):
             return error.message
 
     async def _waits(self, coordinator: Coordinator) -> str:
-        record, watch, ignored = coordinator.records.require_cluster(), self.watch, self.settings.ignored
-        for host in map(coordinator.records.require_host, self.hosts if self.reboot else ()):
-            if host.cordon and not cordon.is_away(coordinator, host):  # since a pause; pods may be waiting for it
+        record, watch = coordinator.records.require_cluster(), self.watch
+        for host in map(coordinator.records.require_host, self.hosts if self.uncordon else ()):
+            if host.cordon and not cordon.is_away(coordinator, host):
                 await cordon.release(coordinator, host.name)
-        before = record.health_baseline or HealthBaseline()
+        before = (record.tolerated_problems if self.tolerant else record.health_baseline) or HealthBaseline()
+        ignored = {*self.settings.ignored, *before.unmeasured}
         checks = (
             condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored
         )

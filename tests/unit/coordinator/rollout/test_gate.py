@@ -12,7 +12,7 @@ from kubefort.model.operation import GateSettings
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster.health import health_gates
 from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Wait
-from kubefort_coordinator.operations.upgrade.health_gate import HealthGate
+from kubefort_coordinator.rollout.gate import HealthGate
 from kubefort_coordinator.state.records import HealthBaseline
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
@@ -63,7 +63,7 @@ def waits(outcome: Outcome) -> str:
 
 
 async def test_gate_passes_after_the_minimum_healthy_time(fleet: Fleet, api: Api) -> None:
-    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
+    gate = HealthGate("w1", ("w1",), GateSettings(settle_s=5.0))
     assert "stay healthy" in waits(await gate.run(fleet.coordinator))
     fleet.passed += 3
     api.unreachable = True
@@ -79,14 +79,14 @@ async def test_gate_passes_after_the_minimum_healthy_time(fleet: Fleet, api: Api
 
 
 async def test_gate_does_not_list_objects_on_every_run(fleet: Fleet, api: Api) -> None:
-    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=5.0))
+    gate = HealthGate("w1", ("w1",), GateSettings(settle_s=5.0))
     for _ in range(5):
         await gate.run(fleet.coordinator)
     assert api.listed == 1
 
 
 async def test_gate_pauses_with_the_reason_on_timeout(fleet: Fleet, api: Api) -> None:
-    gate = HealthGate("w1", ("w1",), "v9", GateSettings(timeout_s=60.0))
+    gate = HealthGate("w1", ("w1",), GateSettings(timeout_s=60.0))
     api.unreachable = True
     await gate.run(fleet.coordinator)
     fleet.passed += 62
@@ -96,7 +96,7 @@ async def test_gate_pauses_with_the_reason_on_timeout(fleet: Fleet, api: Api) ->
 
 
 async def test_api_errors_block_the_gate(fleet: Fleet, api: Api) -> None:
-    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=2.0))
+    gate = HealthGate("w1", ("w1",), GateSettings(settle_s=2.0))
     await gate.run(fleet.coordinator)
     fleet.passed += 2
     api.answered, api.failed = 1090, 10
@@ -134,7 +134,7 @@ def test_every_condition_can_be_ignored_by_name() -> None:
 async def test_gate_command_blocks_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:
     script = 'test -e "$0.good" || { echo "not before $KUBEFORT_HOSTS"; exit 7; }'
     (tmp_path / "check").write_text(script)
-    gate = HealthGate("w1", ("w1",), "v9", GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))
+    gate = HealthGate("w1", ("w1",), GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))
     assert "exit code 7: not before w1" in waits(await gate.run(fleet.coordinator))
     (tmp_path / "check.good").touch()
     fleet.passed += 3
