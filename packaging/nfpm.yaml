@@ -12,8 +12,6 @@ description: |-
   Contains the kfctl command, the host agent, the virtual IP service and the
   coordinator, with a private Python. No service runs until the host creates or
   joins a cluster, and the coordinator runs only where it is set up.
-replaces: &former [kubefort-common, kubefort-agent, kubefort-coordinator, kfctl]
-conflicts: *former
 # docs/reference/package.md says why each dependency is needed, and which repository has it.
 depends: [libc6 (>= 2.28), ca-certificates, iproute2, iptables, kmod, mount, nftables, procps]
 recommends: [conntrack]

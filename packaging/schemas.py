@@ -26,7 +26,7 @@ from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.fleet import HostQuery
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
-from kubefort.model.operation import OperationState, Plan
+from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
@@ -41,7 +41,6 @@ from kubefort_coordinator.cluster.backup_coverage import Receipt
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
 from kubefort_coordinator.state import records
 from kubefort_coordinator.state.records.addons import AddonRecord
-from kubefort_coordinator.state.records.operations import PhaseRecord
 from kubefort_coordinator.state.records.routes import RoutesRecord
 from kubefort_coordinator.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.state.store.etcd import Change, Head
@@ -85,7 +84,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/token": records.TokenRecord,
     "store/request": records.CSRRecord,
     "store/operation": records.OperationRecord,
-    "store/phase": PhaseRecord,
+    "store/phase": PhaseState,
     "store/addon": AddonRecord,
     "store/snapshot": records.SnapshotRecord,
     "store/etcd-head": Head,

@@ -13,7 +13,7 @@ from kubefort.system.process import CommandFailed, run
 if TYPE_CHECKING:
     from kubefort_agent.host.systemd import Systemd
 
-# Do not reword: the agent looks for this exact text in files that earlier versions wrote.
+# Do not reword: the agent looks for this exact text in the files that it wrote.
 MARK = "# kubefort: swap is off # "
 
 

@@ -157,9 +157,7 @@ async def own(host: Host, resources: Sequence[Resource], ledger: Ledger, *, adop
         entries.append(Entry(CLUSTER, (WipeCluster(tuple(dict.fromkeys(directories))),)))
     fresh = [resource for resource in resources if resource.key not in ledger]
     entries += [Entry(each.key, await each.undo(host), each.late) for each in fresh]
-    # An older agent has an entry for each route. Undoing those would interrupt pod traffic.
-    takes_routes = any(isinstance(each, PodRoutes) for each in fresh)
-    ledger.add(entries, [each.key for each in ledger.newest_first() if takes_routes and each.key.startswith("route ")])
+    ledger.add(entries)
 
 
 def _kubeadm_directories(resources: Sequence[Resource]) -> tuple[str, ...]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
@@ -50,12 +49,9 @@ class Ledger:
     def newest_first(self) -> tuple[Entry, ...]:
         return tuple(reversed(self._entries.values()))
 
-    def add(self, entries: list[Entry], superseded: Iterable[str] = ()) -> None:
-        """Add entries, and in the same write drop those with the keys `superseded` without undoing them."""
+    def add(self, entries: list[Entry]) -> None:
         if entries:
-            dropped = set(superseded)
-            kept = {key: entry for key, entry in self._entries.items() if key not in dropped}
-            self._replace(kept | {entry.key: entry for entry in entries})
+            self._replace(self._entries | {entry.key: entry for entry in entries})
 
     def drop(self, key: str) -> None:
         self._replace({other: entry for other, entry in self._entries.items() if other != key})

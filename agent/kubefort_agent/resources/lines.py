@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-# Do not reword: the agent looks for this exact text in files that earlier versions wrote.
+# Do not reword: the agent looks for this exact text in the files that it wrote.
 HEADER = "# Written by kubefort-agent."
 
 

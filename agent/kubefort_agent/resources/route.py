@@ -28,7 +28,7 @@ class PodRoutes(Resource):
     Attributes:
         subnets: The pod subnets. No route outside them is added or removed.
         own: The host's own pod CIDRs, which get no route.
-        peers: (CIDR, gateway) for the peers in the spec. An older coordinator lists all hosts there instead.
+        peers: (CIDR, gateway) for the peers in the spec.
     """
 
     check_interval_s: ClassVar[float] = 45.0  # the kernel reports most changes at once

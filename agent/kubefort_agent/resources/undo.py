@@ -200,7 +200,7 @@ class RemoveImage(Step, frozen=True):
 
 
 class RemoveRoute(Step, frozen=True):
-    """Removes Kubefort's routes within `destination`. An older agent removes only a route to exactly that subnet."""
+    """Removes Kubefort's routes within `destination`."""
 
     destination: str
 

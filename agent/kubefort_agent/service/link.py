@@ -58,7 +58,7 @@ class RouteReceiver(Protocol):
 
 
 async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
-    """Show that the agent is alive, however long its check takes. An older coordinator rejects this."""
+    """Show that the agent is alive, however long its check takes."""
     with contextlib.suppress(KubefortError), translated():
         await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
 
@@ -312,9 +312,6 @@ class Link:
                 time=time.time(),
                 machine_id=report.status().facts.machine_id,
                 spec=encode(held) if held else b"",
-                holds=self._hold is not None,
-                checks=self._check is not None,
-                checks_health=self._health is not None,
                 routes=self._held_routes(),
                 trusts=trusts,
                 ping_s=ping_s,

@@ -65,7 +65,7 @@ class Pace:
         self._followed = True
 
     def begin_stream(self) -> None:
-        """Report at the default interval until this coordinator says otherwise: it may be an older one."""
+        """Report at the default interval until this coordinator says otherwise."""
         self._sent, self._followed, self.report_s = None, False, 0.0
 
     def needs_new_channel(self, ping_s: float, default_s: float) -> bool:

@@ -199,7 +199,7 @@ class _Collection:
 def stored_operations(root: Path) -> list[Any]:
     """Return the operations in this host's database. The progress of each phase is stored in a record of its own."""
     query = "SELECT json_array(name, json(CAST(body AS TEXT))) FROM documents WHERE kind = 'phase'"
-    changed = {name: record.get("phase") for name, record in sources.stored(root, query)}
+    changed = dict(sources.stored(root, query))
     records = sources.stored(root, "SELECT body FROM documents WHERE kind = 'operation' ORDER BY number")
     states = [each.get("state", {}) for each in records]
     for state in states:

@@ -16,7 +16,6 @@ from kubefort.model import bounds, document, fleet, support
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.etcd_status import EtcdStatus
-from kubefort.model.health import NOT_SUPPORTED, ClusterHealth, Problem
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
@@ -128,8 +127,6 @@ class Client:
 
     async def _overview(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> Overview:
         overview, remaining = await self._page(query, request)
-        if not overview.summary.hosts:
-            return fleet.queried(overview, query)
         hosts = {host.name: host for host in (*overview.other_hosts, *overview.hosts)}
         order = [*(host.name for host in overview.hosts), *remaining]
         while remaining:
@@ -150,12 +147,7 @@ class Client:
 
         Only a `thorough` check asks every host that the query matches, whatever its limit, and waits for slow checks.
         """
-        overview = await self._overview(query, wire.GetOverviewRequest(check_health=True, thorough=thorough))
-        if overview.health is not None:
-            return overview
-        message, detail = "add-ons, cluster DNS and Services were not checked", "the coordinator is older than kfctl"
-        problem = Problem(NOT_SUPPORTED, message, detail, "kfctl self-upgrade VERSION", severity="warning")
-        return msgspec.structs.replace(overview, health=ClusterHealth((problem,)))
+        return await self._overview(query, wire.GetOverviewRequest(check_health=True, thorough=thorough))
 
     async def etcd_status(self) -> EtcdStatus:
         answer = await self._call(self._stub.GetEtcdStatus(wire.GetEtcdStatusRequest(), timeout=REQUEST_TIMEOUT_S))

@@ -31,9 +31,6 @@ class AgentSession:
         disconnected_at: When the agent last disconnected, in monotonic seconds.
         last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
         refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
-        holds: Whether the agent can pause traffic to etcd.
-        checks: Whether the agent runs preflight checks on request.
-        checks_health: Whether the agent runs a health check on request.
         trusts: The digest of the CA bundle with which the agent last connected.
         paced: Whether the agent was told to report only changes.
         reports: How many statuses the agent has sent. Pings do not count.
@@ -47,9 +44,6 @@ class AgentSession:
     status: NodeStatus | None = None
     refused: str = ""
     refused_hint: str = ""
-    holds: bool = False
-    checks: bool = False
-    checks_health: bool = False
     trusts: str = ""
     paced: bool = False
     asked: int = 0

@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-from kubefort.model.routes import RouteTable
 from kubefort.model.spec import NodeSpec
-from kubefort.v1 import fleet_pb2 as wire
 
 from kubefort_coordinator.state.records import Records
-
-
-def held_routes(hello: wire.Hello) -> RouteTable | None:
-    """Return the version and digest of the host's route table, or None if its agent predates the table."""
-    return RouteTable(hello.routes.version, hello.routes.digest[:64]) if hello.HasField("routes") else None
 
 
 def addresses_predate(records: Records, spec: NodeSpec) -> bool:

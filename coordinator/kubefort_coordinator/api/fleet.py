@@ -68,11 +68,9 @@ class Fleet(FleetServiceServicer):
         self._check_machine_id(host, hello.hello.machine_id)
         self._generations.check(host, hello.hello.generation)
         self._check_clock(host, hello.hello.time)
-        held_routes = desired_state.held_routes(hello.hello)
+        held_routes = RouteTable(hello.hello.routes.version, hello.hello.routes.digest[:64])
         held = self._handshake(host, hello.hello, held_routes)
-        session = self._coordinator.sessions.session(host)
-        session.holds, session.checks = hello.hello.holds, hello.hello.checks
-        session.checks_health, session.trusts = hello.hello.checks_health, hello.hello.trusts[:64]
+        self._coordinator.sessions.session(host).trusts = hello.hello.trusts[:64]
         fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
         with self._streams.track(host, hello.hello.ping_s) as stream:
             counted = self._coordinator.sessions.connected(host)
@@ -125,7 +123,7 @@ class Fleet(FleetServiceServicer):
         session.refused, session.refused_hint = error.message, error.hint
         raise error
 
-    def _handshake(self, host: str, hello: wire.Hello, routes: RouteTable | None) -> NodeSpec | None:
+    def _handshake(self, host: str, hello: wire.Hello, routes: RouteTable) -> NodeSpec | None:
         """Return the spec that the host has. Raises Refused if it follows a newer coordinator."""
         try:
             held = document.decode(hello.spec, NodeSpec, f"spec of {host}") if hello.spec else None
@@ -163,7 +161,7 @@ class Fleet(FleetServiceServicer):
                 async with self._coordinator.routes.update(routes) as update:
                     yield wire.ConnectResponse(routes=update)
                 continue
-            spec = self._coordinator.routes.spec_for(routes, self._coordinator.publisher.spec(host))
+            spec = self._coordinator.publisher.spec(host)
             if held is not None and desired_state.addresses_predate(self._coordinator.records, spec):
                 spec = with_addresses_of(spec, held)
             else:

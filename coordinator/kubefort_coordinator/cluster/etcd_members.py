@@ -72,7 +72,7 @@ async def transfer_leadership(
     candidates = [view.id for view in sorted(health, key=lambda view: view.name not in held) if view.id in voters]
     transferee = next((id for id in candidates if id != own.id), None)
     if transferee is not None and own.id in voters and (await etcd.status(own.client_urls[0])).leader == own.id:
-        sessions = {host.name: coordinator.sessions.session(host.name) for host in coordinator.hosts.control_planes()}
-        can_hold = [name for name, session in sessions.items() if session.connections and session.holds]
+        names = [host.name for host in coordinator.hosts.control_planes()]
+        can_hold = [name for name in names if coordinator.sessions.session(name).connections]
         async with coordinator.holds.pause(name for name in can_hold if not coordinator.hosts.is_paused(name)):
             await etcd.move_leader(own.client_urls[0], transferee)

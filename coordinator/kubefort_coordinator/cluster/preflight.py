@@ -130,9 +130,7 @@ async def of_members(
 
 
 async def _ask(coordinator: Coordinator, host: HostRecord, version: str, timeout: float) -> tuple[Check, ...]:
-    """Run the checks on one node. An agent that is too old to run them gets a warning instead."""
-    if not coordinator.sessions.session(host.name).checks:
-        return (Check("Preflight", "warning", "the agent is too old to run the checks", "run `kfctl self-upgrade`"),)
+    """Run the checks on one node."""
     cluster = coordinator.records.require_cluster().cluster
     artifacts = artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host))
     return await coordinator.remote_checks.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)

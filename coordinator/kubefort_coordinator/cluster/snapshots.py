@@ -102,12 +102,13 @@ def check_name(name: str, coordinator: Coordinator) -> None:
         )
 
 
-def ensure_key(coordinator: Coordinator) -> bool:
-    """Create the snapshot encryption key if it is missing, and return whether it was created.
+def ensure_key(coordinator: Coordinator) -> None:
+    """Create the snapshot encryption key if it is missing.
 
     A key that recorded snapshots depend on is never replaced: the operator has to restore it from a backup.
     """
-    return not coordinator.records.snapshots() and coordinator.pki.ensure_snapshot_key()
+    if not coordinator.records.snapshots():
+        coordinator.pki.ensure_snapshot_key()
 
 
 async def create(coordinator: Coordinator, name: str = "", series: str = retention.MANUAL) -> SnapshotRecord:

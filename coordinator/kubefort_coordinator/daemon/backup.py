@@ -22,7 +22,7 @@ from kubefort.model import document
 from kubefort.system import files, paths
 
 from kubefort_coordinator.clients.helm import WORKSPACE
-from kubefort_coordinator.cluster import backup_coverage, snapshots
+from kubefort_coordinator.cluster import backup_coverage
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.audit import SPOOL
 from kubefort_coordinator.state.records import Records, Settings
@@ -56,9 +56,6 @@ def write(directory: Path, file: Path, secret: str) -> None:
     """
     if file.exists() and not _is_replaceable(file):
         raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
-    if (directory / RECORD).exists():  # a replica gets its keys from the leader
-        with contextlib.closing(Coordinator(directory)) as coordinator:
-            snapshots.ensure_key(coordinator)
     contents = _contents(directory)
     files.write(file.absolute(), encryption.encrypt(_archive(contents), secret), 0o600)
     files.write(directory / backup_coverage.RECEIPT, contents[backup_coverage.RECEIPT], 0o600)

@@ -63,9 +63,6 @@ class Server:
         coordinator.fleet_port = self._fleet.bind(listen, coordinator.fleet_port, mutual, is_worker)
         coordinator.bundles.recover()
         snapshots.clear(coordinator)
-        if snapshots.ensure_key(coordinator):  # older releases created it with the first snapshot
-            message = "created the snapshot encryption key, which earlier backups lack: run `kfctl coordinator backup`"
-            coordinator.events.record("", "SnapshotKeyCreated", message, warning=True)
         memory.expect_hosts(len(coordinator.records.hosts()))
         coordinator.publisher.publish()
         await self._enrolment.start()

@@ -14,16 +14,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.routes import RouteTable
 from kubefort.model.spec import NodeSpec
 
 from kubefort_coordinator.desired.publisher import Publisher
 from kubefort_coordinator.desired.render import HOST_OWNED_FIELDS, changed_since
 from kubefort_coordinator.desired.route_feed import RouteFeed
-from kubefort_coordinator.desired.routes import routes_to
 from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import Records
+
+_NO_ROUTES = RouteTable(0, "")
 
 
 class Fencing:
@@ -42,12 +42,12 @@ class Fencing:
         self._newer_routes: dict[str, str] = {}
 
     def handshake(
-        self, name: str, term: int, generation: int, held: NodeSpec | None, routes: RouteTable | None = None
+        self, name: str, term: int, generation: int, held: NodeSpec | None, routes: RouteTable = _NO_ROUTES
     ) -> None:
         """Compare the term and generation in an agent's hello with the published spec.
 
         `held` is the host's spec, or None if it has none or it cannot be decoded. Fencing does not depend on it.
-        `routes` has the version and digest of its route table, or is None if the agent predates the table.
+        `routes` has the version and digest of its route table.
         Raises Refused if the host has a higher term, which means that this coordinator has been superseded.
 
         A host that rejoins after a forced reset gets a higher generation, because agents refuse a lower one. A host
@@ -70,9 +70,9 @@ class Fencing:
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
         elif max(term, host.synced_term) < spec.term:
-            if routes is not None and routes.version > self._records.routes().restored_version:
+            if routes.version > self._records.routes().restored_version:
                 self._newer_routes[name] = routes.digest
-            if generation > host.restored_generation or self._routes_differ(name, held):
+            if generation > host.restored_generation or self._routes_differ(name):
                 self._diverged[name] = (generation, held)
             if not self.may_send_spec(name):
                 self._events.warn_rarely(name, "HostDiverged", f"waiting for {self.blocker(name)}")
@@ -93,19 +93,16 @@ class Fencing:
         # A host that has only newer routes may be behind with its spec.
         is_newer = generation > self._records.require_host(name).restored_generation
         fields = changed_since(held, self._publisher.spec(name), self._clock()) if is_newer else []
-        return [*fields, *(["routes"] if self._routes_differ(name, held) else [])]
+        return [*fields, *(["routes"] if self._routes_differ(name) else [])]
 
     def newer_spec(self, name: str) -> NodeSpec | None:
         """Return the spec of a diverged host, if the host received it after the backup."""
         generation, held = self._diverged.get(name, (0, None))
         return held if generation > self._records.require_host(name).restored_generation else None
 
-    def _routes_differ(self, name: str, held: NodeSpec | None) -> bool:
+    def _routes_differ(self, name: str) -> bool:
         """Return whether the host knows of a join or a removal that the backup lacks. Its routes must then stay."""
-        table = self._feed.table
-        workers = (each for each in (held.peers if held else ()) if each.role != CONTROL_PLANE)
-        unknown = any(table.routes.get(cidr) != via for each in workers for cidr, via in routes_to(each))
-        return unknown or self._newer_routes.get(name, table.digest) != table.digest
+        return self._newer_routes.get(name, self._feed.table.digest) != self._feed.table.digest
 
     def blocker(self, name: str) -> str:
         """Describe the operator decision that a diverged host waits for. Return "" for any other host."""

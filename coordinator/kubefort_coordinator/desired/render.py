@@ -273,9 +273,8 @@ def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
     """Return the fields in which the host's spec differs from the published one.
 
     The generation, the term, the store fields, SERVICE_FIELDS and HOST_OWNED_FIELDS are ignored. So is a pause that is
-    over at `now`, and so are the workers that an older agent has as peers.
+    over at `now`.
     """
-    held = msgspec.structs.replace(held, peers=tuple(each for each in held.peers if each.role == CONTROL_PLANE))
     if held.paused_until <= now:
         held = msgspec.structs.replace(held, paused_until=published.paused_until)
     ignored = ("generation", "term", *_STORE, *SERVICE_FIELDS, *HOST_OWNED_FIELDS)

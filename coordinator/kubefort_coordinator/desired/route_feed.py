@@ -11,9 +11,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 
 from kubefort.model.routes import RouteTable, RouteUpdate, difference, digest_of, encode_update
-from kubefort.model.spec import Node, NodeSpec
 
-from kubefort_coordinator.desired.routes import PodRoutes, with_workers
+from kubefort_coordinator.desired.routes import PodRoutes
 from kubefort_coordinator.state.records import Records
 
 MIN_DELAY_S, DELAY_PER_AGENT_S = 0.05, 0.002
@@ -33,12 +32,12 @@ class Subscriber:
     """One agent's stream.
 
     Attributes:
-        digest: That of the table that the agent has or was sent. None if the agent predates the table.
+        digest: That of the table that the agent has or was sent.
         confirmed: The newest version that the agent has applied.
     """
 
     wake: Callable[[], None]
-    digest: str | None
+    digest: str
     confirmed: int = 0
 
 
@@ -63,7 +62,6 @@ class RouteFeed:
         self._subscribers: set[Subscriber] = set()
         self._steps: deque[_Step] = deque(maxlen=HISTORY)
         self._encoded: dict[str, bytes] = {}
-        self._workers: tuple[RouteTable, tuple[Node, ...]] | None = None
         self._places = asyncio.Semaphore(MAX_IN_FLIGHT)
         routes.changed = self._changed
 
@@ -74,10 +72,10 @@ class RouteFeed:
             return self._advance()
         return self._table
 
-    def subscribe(self, held: RouteTable | None, wake: Callable[[], None]) -> Subscriber:
+    def subscribe(self, held: RouteTable, wake: Callable[[], None]) -> Subscriber:
         """Call `wake` after each change, until `unsubscribe`. `held` is from the agent's hello."""
-        table, digest = self.table, held.digest if held else None
-        subscriber = Subscriber(wake, digest, table.version if digest == table.digest else -1)
+        table = self.table
+        subscriber = Subscriber(wake, held.digest, table.version if held.digest == table.digest else -1)
         self._subscribers.add(subscriber)
         return subscriber
 
@@ -87,24 +85,16 @@ class RouteFeed:
     def is_behind(self, subscriber: Subscriber) -> bool:
         """Return whether the agent needs an update. Without a routed pod network, none ever does."""
         table = self.table
-        return subscriber.digest not in (None, table.digest) and bool(subscriber.digest or table.routes)
+        return subscriber.digest != table.digest and bool(subscriber.digest or table.routes)
 
     @contextlib.asynccontextmanager
     async def update(self, subscriber: Subscriber) -> AsyncIterator[bytes]:
         """Yield the encoded update for an agent. Write it to the stream before leaving the context."""
-        is_large = len(self._update_from(subscriber.digest or "")) > LARGE_BYTES
+        is_large = len(self._update_from(subscriber.digest)) > LARGE_BYTES
         async with self._place() if is_large else contextlib.nullcontext():
-            data = self._update_from(subscriber.digest or "")
+            data = self._update_from(subscriber.digest)
             subscriber.digest = self.table.digest
             yield data
-
-    def spec_for(self, subscriber: Subscriber, spec: NodeSpec) -> NodeSpec:
-        """Return the spec to send. An agent that predates the table gets the workers as peers, in any generation."""
-        if subscriber.digest is not None or spec.cluster.pod_network != "routed":
-            return spec
-        if self._workers is None or self._workers[0] is not self.table:
-            self._workers = self.table, self._routes.workers()
-        return with_workers(spec, self._workers[1])
 
     def not_confirmed(self, host: str) -> str:
         """Return "" once the connected agents have the routes to a host, otherwise a text that completes "waiting for".
@@ -117,7 +107,7 @@ class RouteFeed:
         step = next((each for each in reversed(self._steps) if routes and routes[0][0] in each.routes), None)
         if step is None or time.monotonic() - step.at > CONFIRM_S:
             return ""
-        if any(each.digest is not None and each.confirmed < step.version for each in self._subscribers):
+        if any(each.confirmed < step.version for each in self._subscribers):
             return f"the other hosts to add their routes to the pods on {host}"
         return ""
 

@@ -6,26 +6,14 @@ from collections.abc import Callable
 
 import msgspec
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.cluster import Cluster
 from kubefort.model.routes import pack_route
-from kubefort.model.spec import Node, NodeSpec
 
 from kubefort_coordinator.desired.render import node_of, reaches
 from kubefort_coordinator.state.records import HostRecord, Records
 
 Routes = tuple[tuple[str, str], ...]
 """(pod CIDR, gateway) pairs."""
-
-
-def routes_to(node: Node) -> Routes:
-    """Return the routes to a node's pods."""
-    return tuple((cidr, via) for cidr in node.pod_cidrs if (via := node.address_towards(cidr)))
-
-
-def with_workers(spec: NodeSpec, workers: tuple[Node, ...]) -> NodeSpec:
-    """Return the spec for an agent that predates the route table, and derives its routes from the peers."""
-    peers = (*spec.peers, *(each for each in workers if each.name != spec.node.name))
-    return msgspec.structs.replace(spec, peers=tuple(sorted(peers, key=lambda each: each.name)))
 
 
 class PodRoutes:
@@ -50,12 +38,6 @@ class PodRoutes:
         """Return the routes to one host."""
         self._load()
         return self._by_host.get(name, ())
-
-    def workers(self) -> tuple[Node, ...]:
-        """Return the workers that have routes."""
-        cluster = self._load()
-        hosts = (each for each in self._records.hosts() if each.role != CONTROL_PLANE and each.name in self._by_host)
-        return tuple(node_of(cluster, each) for each in hosts) if cluster else ()
 
     def _load(self) -> Cluster | None:
         """Derive all routes at first, after a rollback and for new subnets. Return the cluster if it is routed."""
@@ -88,7 +70,8 @@ def _routes(cluster: Cluster | None, host: HostRecord | None) -> Routes:
     if cluster is None or host is None or not reaches(host, "prepared"):
         return ()
     try:
-        routes = routes_to(node_of(cluster, host))
+        node = node_of(cluster, host)
+        routes = tuple((cidr, via) for cidr in node.pod_cidrs if (via := node.address_towards(cidr)))
         for cidr, via in routes:
             pack_route(cidr, via)
     except InvalidInput:  # every agent would refuse the whole table

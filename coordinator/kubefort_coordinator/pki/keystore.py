@@ -308,11 +308,9 @@ class Pki:
         for name in self.stored_files() - used:
             files.remove(self._directory / "secrets" / name)
 
-    def ensure_snapshot_key(self) -> bool:
-        """Create the snapshot encryption key if it is missing; return whether it was. See `snapshots.ensure_key`."""
-        missing = not (self._directory / "pki/snapshots.key").exists()
+    def ensure_snapshot_key(self) -> None:
+        """Create the snapshot encryption key if it is missing. See `snapshots.ensure_key`."""
         self._make("pki/snapshots.key", encryption.new_key)
-        return missing
 
     def rotate_snapshot_key(self) -> None:
         """Create the key for future snapshots. The earlier keys stay, and decrypt the earlier snapshots."""

@@ -223,7 +223,7 @@ def with_hosts(
 
 
 def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
-    """Apply a query to an overview that lists every host, as that of an older coordinator does."""
+    """Apply a query to an overview that lists every host."""
     hosts = {host.name: host for host in overview.hosts}
     rows = [row_of(host, overview.time, overview.version) for host in overview.hosts]
     return with_hosts(overview, rows, query, hosts.__getitem__)[0]

@@ -51,7 +51,6 @@ KUBELET_CSR_PENDING = "KubeletCSRPending"
 API_NOT_CHECKED = "APICheckFailed"
 AGENT_TIMEOUT = "AgentNotResponding"
 PENDING = "HealthCheckPending"
-NOT_SUPPORTED = "HealthCheckUnsupported"
 
 # Reasons for Service addresses. All but the last are also reasons of Events on the Service.
 POOL_EXHAUSTED = "AddressPoolExhausted"

@@ -141,9 +141,6 @@ class Hello(_message.Message):
     TIME_FIELD_NUMBER: _builtins.int
     MACHINE_ID_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
-    HOLDS_FIELD_NUMBER: _builtins.int
-    CHECKS_FIELD_NUMBER: _builtins.int
-    CHECKS_HEALTH_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRUSTS_FIELD_NUMBER: _builtins.int
     PING_S_FIELD_NUMBER: _builtins.int
@@ -156,24 +153,16 @@ class Hello(_message.Message):
     """The machine ID of the connecting host. Not checked if empty."""
     spec: _builtins.bytes
     """The host's current NodeSpec, JSON. Empty if it has none."""
-    holds: _builtins.bool
-    """The agent supports HoldRequests."""
-    checks: _builtins.bool
-    """The agent supports RunChecks."""
-    checks_health: _builtins.bool
-    """The agent supports CheckHealth."""
     term: _builtins.int
     """The term of the NodeSpec that the host has, or 0. It is outside the JSON so that a coordinator that cannot decode
     the spec still learns that it has been superseded.
     """
     trusts: _builtins.str
-    """The SHA-256 (hex) of the CA bundle with which the agent verified this connection. Empty if it cannot apply a Trust."""
+    """The SHA-256 (hex) of the CA bundle with which the agent verified this connection."""
     ping_s: _builtins.float
-    """The seconds of silence after which the agent pings on this connection. 0 if it does not support Pace."""
+    """The seconds of silence after which the agent pings on this connection."""
     @_builtins.property
-    def routes(self) -> Global___HeldRoutes:
-        """Unset if the agent predates the route table. It then gets all hosts as the peers in its NodeSpec."""
-
+    def routes(self) -> Global___HeldRoutes: ...
     def __init__(
         self,
         *,
@@ -183,9 +172,6 @@ class Hello(_message.Message):
         time: _builtins.float = ...,
         machine_id: _builtins.str = ...,
         spec: _builtins.bytes = ...,
-        holds: _builtins.bool = ...,
-        checks: _builtins.bool = ...,
-        checks_health: _builtins.bool = ...,
         term: _builtins.int = ...,
         trusts: _builtins.str = ...,
         ping_s: _builtins.float = ...,
@@ -193,7 +179,7 @@ class Hello(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "checks_health", b"checks_health", "generation", b"generation", "holds", b"holds", "machine_id", b"machine_id", "ping_s", b"ping_s", "protocol", b"protocol", "routes", b"routes", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "machine_id", b"machine_id", "ping_s", b"ping_s", "protocol", b"protocol", "routes", b"routes", "spec", b"spec", "term", b"term", "time", b"time", "trusts", b"trusts", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -130,23 +130,6 @@ def test_bad_route_or_update_leaves_the_other_routes(tmp_path: Path) -> None:
     )
 
 
-def test_routes_of_an_older_agent_stay_in_place(tmp_path: Path) -> None:
-    inside(
-        tmp_path,
-        """
-        life, routes = start(), others(table(3))
-        for cidr, via in routes.items():
-            sh(f"ip route add {cidr} via {via} proto 75")
-        life.ledger.add([Entry(f"route {cidr}", (RemoveRoute(cidr),)) for cidr in routes])
-        assert await life.cycle(SPEC)  # without a table
-        assert kernel() == routes and not life.report.events
-        assert [entry.key for entry in life.ledger.newest_first()] == ["pod-routes", "cluster"]
-        assert send(life, table(2)) and await life.cycle()
-        assert kernel() == others(table(2))
-        """,
-    )
-
-
 def test_path_mtu_of_a_pod_is_not_taken_for_a_route(tmp_path: Path) -> None:
     inside(
         tmp_path,

@@ -78,8 +78,8 @@ class Operator:
         with self.steps.step("install the packages"):
             each(self.install_on, self.hosts)
 
-    def install_on(self, host: Host, other: Path | None = None) -> None:
-        chosen = other or package()
+    def install_on(self, host: Host) -> None:
+        chosen = package()
         host.allow_realtime("kubefort-vip.service")
         host.put(chosen, f"/root/{chosen.name}")
         host.run("dpkg", "--install", f"/root/{chosen.name}", timeout=180)

@@ -1,9 +1,7 @@
-"""Build packages of other Kubefort versions: repackaged copies of dist/, and the previous release."""
+"""Build packages of other Kubefort versions: repackaged copies of dist/."""
 
 from __future__ import annotations
 
-import os
-import sys
 import tempfile
 import zipfile
 from pathlib import Path
@@ -14,9 +12,6 @@ from kubefort.system import files
 from tests.lab.shell import run
 from tests.support.cluster.operator import package
 from tests.support.paths import REPOSITORY
-
-BEFORE_ANY_RELEASE = "13e67567"
-"""The commit to use as the previous release until there is a tag. Older commits have no operator roles."""
 
 
 def with_version(home: Path, version: str) -> None:
@@ -44,24 +39,3 @@ def release(directory: Path, version: str, broken: str = "") -> Path:
         run("dpkg-deb", "--build", "-Zzstd", "-z1", root, built, timeout=120)
     (directory / "SHA256SUMS").write_text(f"{files.sha256(built)}  {built.name}\n")
     return built
-
-
-def previous(directory: Path) -> Path:
-    """Build the packages of the release before this commit from its sources."""
-    git = ("git", "-C", REPOSITORY)
-    tags = run(*git, "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=version:refname").split()
-    run(*git, "archive", f"--output={directory}/sources.tar", tags[-1] if tags else BEFORE_ANY_RELEASE)
-    run("tar", "-xf", directory / "sources.tar", "-C", directory)
-    sources = f"PYTHONPATH={directory}/proto:{directory}/agent:{directory}/coordinator"
-    path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
-    run(
-        "env",
-        path,
-        "SOURCE_DATE_EPOCH=1700000000",
-        sources,
-        sys.executable,
-        directory / "packaging/build.py",
-        "--native-deb",
-        timeout=900,
-    )
-    return package(directory / "dist")

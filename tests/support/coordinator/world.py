@@ -35,10 +35,16 @@ from kubefort_coordinator.api.limits import Limits
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.main import setup
+from kubefort_coordinator.util import background
 
 LONG = 120.0
 SPEC_DELAY_S = float(os.environ.get("TEST_SPEC_DELAY_S", "0.01"))
 """How long a spec takes to reach a host. Without a delay, a test that does not wait for it fails only under load."""
+
+
+async def _hold(stub: Any, id: str) -> None:
+    with contextlib.suppress(grpc.aio.AioRpcError):
+        await stub.Holding(fleet_pb2.HoldingRequest(id=id), timeout=LONG)
 
 
 @dataclass
@@ -61,11 +67,8 @@ class Host:
     generation: int = 0
     remembers: bool = False
     reports: bool = True
-    checks: bool = True
-    checks_health: bool = True
     health: HostHealth | None = field(default_factory=HostHealth)  # None: the agent does not answer
     fault: Callable[[NodeSpec, NodeStatus], NodeStatus] = lambda spec, status: status
-    supports_routes: bool = True
     routes: RouteTable | None = None
     route_updates: list[RouteUpdate] = field(default_factory=list)
     secrets: dict[str, list[bytes]] | None = None  # name → every content that it had; None: the host fetches none
@@ -171,12 +174,9 @@ class Host:
             generation=self.generation,
             time=time.time(),
             machine_id=self.facts.machine_id,
-            checks=self.checks,
-            checks_health=self.checks_health,
         )
-        if self.supports_routes:
-            held = (self.routes if self.remembers else None) or RouteTable(0, "")
-            hello.routes.CopyFrom(fleet_pb2.HeldRoutes(version=held.version, digest=held.digest))
+        held = (self.routes if self.remembers else None) or RouteTable(0, "")
+        hello.routes.CopyFrom(fleet_pb2.HeldRoutes(version=held.version, digest=held.digest))
         if self.remembers and self.specs:
             hello.generation, hello.spec = self.specs[-1].generation, document.encode(self.specs[-1])
             hello.term = self.specs[-1].term
@@ -196,6 +196,9 @@ class Host:
                 if self.health is not None:
                     result = fleet_pb2.ReportHealthRequest(id=answer.health.id, health=document.encode(self.health))
                     await stub.ReportHealth(result, timeout=LONG)
+                continue
+            if answer.HasField("hold"):  # the call returns when the pause is over
+                background.start(_hold(stub, answer.hold.id))
                 continue
             if answer.HasField("keys"):
                 pairs = ((name, each) for name in answer.keys.names for each in (self.secrets or {}).get(name, [])[-2:])

@@ -187,7 +187,7 @@ class Attacks:
         await self._session("worker_forged_statuses", [framed(each.SerializeToString()) for each in requests])
 
     async def _session(self, name: str, messages: list[bytes]) -> None:
-        hello = wire.Hello(version="0.1.0", protocol=1, time=time.time(), holds=True, checks=True, checks_health=True)
+        hello = wire.Hello(version="0.1.0", protocol=1, time=time.time())
         async with self._worker() as client:
             stream = client.open(CONNECT)
             await client.send(stream, framed(wire.ConnectRequest(hello=hello).SerializeToString()))

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kfctl.api.credentials import Operator
 from kubefort.errors import KubefortError
-from kubefort.model import document
+from kubefort.model import document, fleet
 from kubefort.model.access import AuditEntry
 from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.health import ClusterHealth
@@ -137,7 +137,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def GetOverview(self, request: Any, context: Any) -> control_pb2.GetOverviewResponse:
         await self._note("GetOverview", request, context)
         overview = msgspec.structs.replace(self.overview, health=self.health) if request.check_health else self.overview
-        return control_pb2.GetOverviewResponse(overview=document.encode(overview))
+        query = document.decode(request.query, fleet.HostQuery, "the query")
+        return control_pb2.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
 
     async def GetEtcdStatus(self, request: Any, context: Any) -> control_pb2.GetEtcdStatusResponse:
         await self._note("GetEtcdStatus", request, context)
@@ -276,7 +277,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         return fleet_pb2.RenewIdentityResponse(certificate=self.ca.sign(request.csr))
 
     async def GetTrust(self, request: Any, context: Any) -> Any:
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "as in a coordinator that is older than kfctl")
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this fake does not rotate its CA")
 
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError

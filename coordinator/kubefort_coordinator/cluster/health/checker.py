@@ -89,7 +89,7 @@ class Checker:
             api = api._replace(problems=[replace(each, severity="warning") for each in api.problems])
         problems += (*api.problems, *await cluster.downgrade_dns_failures(coordinator, api.states, found))
         if unchecked:
-            message, detail = f"not checked yet: {format_names(unchecked)}", "the agent has just started, or is too old"
+            message, detail = f"not checked yet: {format_names(unchecked)}", "the agent has just started"
             problems.append(Problem(health.PENDING, message, detail, "kfctl doctor", tuple(unchecked), "warning"))
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
@@ -168,7 +168,7 @@ class Checker:
         """Report the nodes of a small fleet that are connected now, but were not when the check reached them."""
         if not _is_small(rows):
             return found
-        reasons = (health.AGENT_TIMEOUT, health.NOT_SUPPORTED, health.PENDING)
+        reasons = (health.AGENT_TIMEOUT, health.PENDING)
         asked = {*answered, *(name for each in found.problems if each.reason in reasons for name in each.hosts)}
         others = (row.name for row in rows if row.state != "Unreachable" and row.name not in asked)
         names = tuple(name for name in others if self._coordinator.records.require_host(name).stage == "node")
@@ -200,7 +200,7 @@ def _host_checks(
 ) -> tuple[Mapping[str, Sequence[Check]], list[str]]:
     """Return each node's newest failed checks, and the nodes without any result. A joining host may lack kube-proxy."""
     failed, unchecked = {}, []
-    reported = {*answers.timed_out, *answers.checking, *answers.unsupported}
+    reported = {*answers.timed_out, *answers.checking}
     for row in rows:
         answer = answers.answered.get(row.name)
         checks = answer.checks if answer else row.checks

@@ -89,16 +89,13 @@ class Answers:
     answered: dict[str, HostHealth] = field(default_factory=dict)
     timed_out: list[str] = field(default_factory=list)
     checking: list[str] = field(default_factory=list)
-    unsupported: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
 
 
 async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts = Timeouts()) -> Answers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
     answers, durations, checks = Answers(), list[float](), coordinator.health_checks
-    connected = [name for name in names if coordinator.sessions.session(name).connections]
-    answers.unsupported = [name for name in connected if not coordinator.sessions.session(name).checks_health]
-    asked = [name for name in connected if coordinator.sessions.session(name).checks_health]
+    asked = [name for name in names if coordinator.sessions.session(name).connections]
     asked_at: dict[str, float] = {}
 
     def usual() -> float:
@@ -156,10 +153,6 @@ def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> li
         message, detail = f"there was no time to check {format_names(hosts)}", "the previous results are shown"
         command = "kfctl doctor    # continues with these hosts"
         found.append(Problem(health.PENDING, message, detail, command, hosts, "warning"))
-    if hosts := tuple(sorted(answers.unsupported)):
-        message = f"cluster DNS, Services and the container runtime were not checked on {format_names(hosts)}"
-        detail = "the agent is too old to run a health check on request"
-        found.append(Problem(health.NOT_SUPPORTED, message, detail, "kfctl self-upgrade VERSION", hosts, "warning"))
     return found
 
 

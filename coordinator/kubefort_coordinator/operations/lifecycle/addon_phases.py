@@ -30,7 +30,6 @@ TIMEOUTS_S = {
     health.ADDON_UNSCHEDULABLE: 20.0,
     # Pods may be pulling images.
     health.ADDON_NOT_READY: 300.0,
-    health.NOT_SUPPORTED: 0.0,
     health.NO_SERVICE_ROUTE: 0.0,
 }
 """Reason → seconds after which the phase stops waiting: it fails for an error, and continues for a warning."""
@@ -84,7 +83,7 @@ class WaitForAddons(Phase):
         if disconnected := [name for name in remaining if not coordinator.sessions.session(name).connections]:
             return Wait(f"the agent on {format_names(disconnected)} to connect", POLL_INTERVAL_S)
         answers = await hosts.ask(coordinator, remaining)
-        if len(answers.answered) + len(answers.timed_out) + len(answers.unsupported) < len(remaining):
+        if len(answers.answered) + len(answers.timed_out) < len(remaining):
             return Wait("an agent to reconnect", POLL_INTERVAL_S)
         self._passed.update(name for name, answer in answers.answered.items() if not answer.checks)
         checks = {name: answer.checks for name, answer in answers.answered.items()}

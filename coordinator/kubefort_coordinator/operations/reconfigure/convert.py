@@ -56,7 +56,7 @@ def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
 
 def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     return (
-        # An older DaemonSet lacks the affinity that keeps it off converted nodes.
+        # An adopted DaemonSet lacks the affinity that keeps it off converted nodes.
         *((ApplyCoreComponents(),) if PROXY in arguments.components else ()),
         *(phase for host in arguments.hosts for phase in _host_phases(arguments, coordinator, host)),
         *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.cluster_wide else ()),

@@ -67,7 +67,7 @@ class HealthBaseline(Document, frozen=True):
     unmeasured: tuple[str, ...] = ()
 
 
-class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
+class UpgradeRecord(Document, frozen=True):
     """An upgrade that has started and has not yet completed.
 
     Attributes:
@@ -90,7 +90,7 @@ class UpgradeRecord(Document, frozen=True, forbid_unknown_fields=False):
     unchecked: tuple[str, ...] = ()
 
 
-class NodeUpgradeState(Document, frozen=True, forbid_unknown_fields=False):
+class NodeUpgradeState(Document, frozen=True):
     """The progress of one host's upgrade to `version`.
 
     Attributes:
@@ -137,7 +137,7 @@ class RebootState(Document, frozen=True):
         return bool(required) and all(each in self.unresolved for each in required or ())
 
 
-class Cordon(Document, frozen=True, forbid_unknown_fields=False):
+class Cordon(Document, frozen=True):
     """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it."""
 
     was_cordoned: bool = False

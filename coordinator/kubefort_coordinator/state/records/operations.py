@@ -8,10 +8,9 @@ A rollout of 5,000 hosts has 10,000 phases, so the start or end of a phase must 
 
 from __future__ import annotations
 
-import zlib
 from dataclasses import dataclass, field
 
-from kubefort.model.document import Document, decode, encode
+from kubefort.model.document import decode, encode
 from kubefort.model.operation import PhaseState
 from kubefort.model.phases import changed_positions, with_phases
 from msgspec.structs import replace
@@ -20,17 +19,9 @@ from kubefort_coordinator.state.records.documents import OperationRecord
 from kubefort_coordinator.state.store import Store
 
 
-class PhaseRecord(Document, frozen=True):
-    """A changed phase. It applies only while the operation's stored record has the CRC-32 `base`."""
-
-    base: int
-    phase: PhaseState
-
-
 @dataclass
 class _Entry:
     record: OperationRecord
-    base: int
     changed: set[int] = field(default_factory=set)
 
 
@@ -63,8 +54,8 @@ class Operations:
         if entry is not None and _outline(entry.record) == _outline(record):
             positions = changed_positions(entry.record.state.phases, record.state.phases)
             for position in positions:
-                body, self._written = encode(PhaseRecord(entry.base, record.state.phases[position])), True
-                decode(body, PhaseRecord, f"cannot store operation {id}")  # never store what cannot be read
+                body, self._written = encode(record.state.phases[position]), True
+                decode(body, PhaseState, f"cannot store operation {id}")  # never store what cannot be read
                 self._store.put("phase", f"{id}/{position}", body)
                 entry.record = record
                 entry.changed.add(position)
@@ -74,7 +65,7 @@ class Operations:
         self._written = True
         self._delete_phases(id, entry)
         self._store.put("operation", id, body)
-        entries[id] = _Entry(stored, zlib.crc32(body))
+        entries[id] = _Entry(stored)
         return True
 
     def delete(self, id: str) -> bool:
@@ -89,16 +80,16 @@ class Operations:
 
     def _loaded(self) -> dict[str, _Entry]:
         if self._entries is None:
-            phases: dict[str, dict[int, PhaseRecord]] = {}
+            phases: dict[str, dict[int, PhaseState]] = {}
             for name, body in self._store.items("phase"):
                 id, _, position = name.rpartition("/")
-                phases.setdefault(id, {})[int(position)] = decode(body, PhaseRecord, f"record phase/{name}")
+                phases.setdefault(id, {})[int(position)] = decode(body, PhaseState, f"record phase/{name}")
             entries = {}
             for id, body in self._store.items("operation"):
-                record, base = decode(body, OperationRecord, f"record operation/{id}"), zlib.crc32(body)
+                record = decode(body, OperationRecord, f"record operation/{id}")
                 own = phases.get(id, {})
-                state = with_phases(record.state, ((at, each.phase) for at, each in own.items() if each.base == base))
-                entries[id] = _Entry(replace(record, state=state), base, {*own})
+                state = with_phases(record.state, own.items())
+                entries[id] = _Entry(replace(record, state=state), {*own})
             self._entries = entries
         return self._entries
 

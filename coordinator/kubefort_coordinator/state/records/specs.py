@@ -6,7 +6,7 @@ import hashlib
 from collections import Counter
 
 import msgspec
-from kubefort.errors import InvalidInput, KubefortError
+from kubefort.errors import KubefortError
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Document, decode, encode
 from kubefort.model.spec import Artifact, Node, NodeSpec, SmokeTestSpec, Upgrade
@@ -51,10 +51,7 @@ class Specs:
         self._latest: tuple[SharedSpec | None, str] = None, ""
 
     def _decode(self, name: str, body: bytes) -> tuple[str, NodeSpec]:
-        try:
-            stored = decode(body, StoredSpec, f"record {SPEC}/{name}")
-        except InvalidInput:  # an older coordinator stored whole specs
-            return "", decode(body, NodeSpec, f"record {SPEC}/{name}")
+        stored = decode(body, StoredSpec, f"record {SPEC}/{name}")
         if stored.shared not in self._shared:
             hint = "restore the coordinator from a backup with `kfctl coordinator restore`"
             raise KubefortError(f"cannot read the spec of {name}: record {SHARED}/{stored.shared} is missing", hint)
@@ -91,8 +88,10 @@ class Specs:
         return self._latest[1]
 
     def _release(self, name: str) -> None:
-        key, _ = self._specs.pop(name, ("", None))
+        if name not in self._specs:
+            return
+        key, _ = self._specs.pop(name)
         self._users[key] -= 1
-        if key and not self._users[key]:
+        if not self._users[key]:
             del self._users[key], self._shared[key]
             self._store.delete(SHARED, key)

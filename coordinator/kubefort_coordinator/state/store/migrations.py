@@ -16,11 +16,7 @@ from kubefort_coordinator.state.store import Store
 Migration = Callable[[Store], None]
 
 
-def _allow_split_records(store: Store) -> None:
-    """Change nothing: specs and operations are split when they are next written. Version 1 cannot read them then."""
-
-
-MIGRATIONS: tuple[Migration, ...] = (_allow_split_records,)
+MIGRATIONS: tuple[Migration, ...] = ()
 """The first function converts version 1 to 2, the second 2 to 3, and so on. Append only.
 
 A migration rewrites raw JSON with `Store.items` and `Store.put`, because the record classes describe only the newest

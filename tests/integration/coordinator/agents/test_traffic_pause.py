@@ -28,7 +28,6 @@ async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
 
     monkeypatch.setattr(hold, "held", held)
     monkeypatch.setattr(traffic_pause, "RESPONSE_TIMEOUT_S", LONG)
-    assert world.coordinator.sessions.session("cp-1").holds
     async with world.coordinator.holds.pause(["cp-1"]):
         done.put_nowait("hand over")
     assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]

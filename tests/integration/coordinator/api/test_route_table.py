@@ -28,16 +28,13 @@ async def join(running: Running, name: str) -> Host:
 async def test_join_and_removal_are_differences_and_a_restart_sends_nothing(running: Running) -> None:
     world = running.world
     await running.bootstrap()
-    watcher, old = world.host_named("w-1"), world.host_named("cp-2")
-    watcher.remembers, old.supports_routes = True, False
-    await old.stop()
-    old.start()
+    watcher = world.host_named("w-1")
+    watcher.remembers = True
     specs, updates = len(watcher.specs), len(watcher.route_updates)
 
     new = await join(running, "w-2")
     assert [update.routes for update in watcher.route_updates[updates:]] == [{"10.244.4.0/24": new.address}]
     assert new.routes == watcher.routes
-    await world.until(lambda: [peer.name for peer in old.specs[-1].peers] == ["cp-1", "cp-3", "w-1", "w-2"])
 
     await watcher.stop()
     assert (await running.end((await running.start("reset", ResetArguments("w-2"))).id)).error == ""
@@ -67,14 +64,11 @@ async def test_join_waits_for_other_hosts_but_not_forever(running: Running, monk
     assert (await running.end(id)).error == ""
 
 
-@pytest.mark.parametrize("supports_routes", [True, False])
-async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_lacks(
-    running: Running, supports_routes: bool
-) -> None:
+async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_lacks(running: Running) -> None:
     world, key = running.world, encryption.new_key()
     await running.bootstrap()
     ahead, behind = world.host_named("w-1"), world.host_named("cp-3")
-    ahead.remembers, ahead.supports_routes, behind.remembers = True, supports_routes, True
+    ahead.remembers = behind.remembers = True
     await behind.stop()
     await ahead.stop()
     ahead.start()
@@ -84,7 +78,7 @@ async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_l
     unknown = await join(running, "w-3")
 
     def has_route() -> bool:
-        return unknown.address in (gateways(ahead) | {peer.address for peer in ahead.specs[-1].peers})
+        return unknown.address in gateways(ahead)
 
     await world.until(has_route)
     await world.stop()

@@ -215,10 +215,8 @@ async def test_everything_that_could_not_be_checked_is_reported(
     monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 0.05)
     monkeypatch.setattr(running.fakes.kubernetes, "get", unavailable)
     running.world.host_named("cp-1").health = None
-    running.world.coordinator.sessions.session("w-1").checks_health = False
     assert await reasons(running) == [
         ("AgentNotResponding", "warning", "cp-1"),
-        ("HealthCheckUnsupported", "warning", "w-1"),
         ("APICheckFailed", "error", ""),
     ]
     assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["Unknown", "Ready"]
@@ -299,7 +297,6 @@ async def test_a_join_does_not_succeed_on_checks_that_are_unknown(running: Runni
 
 @pytest.mark.usefixtures("agent")
 async def test_a_real_agent_answers(world: World) -> None:
-    assert world.coordinator.sessions.session("cp-1").checks_health
     assert await world.coordinator.health_checks.ask("cp-1", None, LONG) == HostHealth()
 
 
@@ -339,13 +336,13 @@ async def test_join_fails_without_services_unless_the_check_is_ignored_by_name(r
 
 
 @pytest.mark.usefixtures("fast")
-async def test_join_ignores_broken_pods_on_other_nodes_and_accepts_an_old_agent(running: Running) -> None:
+async def test_join_ignores_broken_pods_on_other_nodes(running: Running) -> None:
     await bootstrap(running)
     for name in ("coredns", "kube-proxy"):
         break_addon(running, name, CRASHING, ready=1)
-    _, id = await running.join("w-2", "worker", checks_health=False)
+    _, id = await running.join("w-2", "worker")
     state = await running.end(id)
-    assert (state.status, "[HealthCheckUnsupported]" in state.phases[-1].warnings) == ("succeeded", True)
+    assert state.status == "succeeded"
 
 
 @pytest.mark.usefixtures("fast")

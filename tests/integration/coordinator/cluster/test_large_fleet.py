@@ -52,7 +52,7 @@ class Fleet(Notifier):
                 facts, labels = Facts(name, name, address), {"zone": "ab"[index % 2]}
                 records.put_host(HostRecord(name, role, address, facts, index, "node", ("key",), labels, joined=True))
                 self.names.append(name)
-                self.coordinator.sessions.connected(name).checks_health = True
+                self.coordinator.sessions.connected(name)
         for name in self.names:
             self.report(name)
 

@@ -224,15 +224,14 @@ async def test_the_snapshot_of_an_unfinished_restore_is_kept(running: Running, c
 
 
 @pytest.mark.parametrize("has_snapshots", [False, True])
-async def test_a_missing_snapshot_key_is_created_at_start_unless_snapshots_need_it(
+async def test_a_missing_snapshot_key_is_created_unless_snapshots_need_it(
     running: Running, coordinator: Coordinator, has_snapshots: bool
 ) -> None:
     if has_snapshots:
         await save(running)
     key = coordinator.directory / "pki/snapshots.key"
     key.unlink(missing_ok=True)
-    await running.world.stop()
-    await running.world.start()
+    snapshots.ensure_key(coordinator)
     assert key.exists() is not has_snapshots
 
 

@@ -7,10 +7,8 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.document import decode
 from kubefort.model.operation import DrainSettings
 from kubefort_coordinator.cluster import cordon
-from kubefort_coordinator.state.records import Cordon, NodeUpgradeState
 
 from tests.support.coordinator.fakes import FakeKubernetes
 from tests.support.coordinator.simulated_hosts import Fleet
@@ -42,10 +40,3 @@ async def test_drain_timeout_uses_monotonic_time(tmp_path: Path) -> None:
     await cordon.evict_pods(coordinator, "w1", settings)
     assert kubernetes.log[-1] == "delete web"
     await fleet.close()
-
-
-def test_older_record_can_be_decoded() -> None:
-    assert decode(b'{"since": 1.5, "keep": true}', Cordon, "cordon") == Cordon(keep=True)
-    assert decode(b'{"version": "v1.36.2", "wellSince": 1.5}', NodeUpgradeState, "moving") == NodeUpgradeState(
-        "v1.36.2"
-    )

@@ -120,13 +120,6 @@ def test_a_backup_taken_before_the_first_snapshot_has_the_snapshot_key(
     assert restored.pki.snapshot_key == original.pki.snapshot_key
 
 
-def test_a_backup_of_an_older_release_s_coordinator_has_the_snapshot_key(original: Coordinator, tmp_path: Path) -> None:
-    (original.directory / "pki/snapshots.key").unlink(missing_ok=True)
-    write_backup(original.directory, tmp_path / "file", PUBLIC)
-    restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
-    assert Coordinator(tmp_path / "next").pki.snapshot_key == original.pki.snapshot_key
-
-
 def test_an_interrupted_restore_leaves_no_state_that_could_start_unfenced(
     original: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

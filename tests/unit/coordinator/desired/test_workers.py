@@ -55,6 +55,6 @@ def test_worker_keeps_the_settings_that_it_uses() -> None:
     assert (node_ports(cluster), cluster.external_cas) == ((20000, 21000), ("kubernetes",))
 
 
-def test_spec_names_no_unused_setting_because_an_older_agent_would_refuse_it() -> None:
+def test_spec_names_no_unused_setting() -> None:
     spec = json.loads(encode(spec_of("control-plane", Cluster("v1.36.2"))))
     assert {*spec["cluster"]} == {"kubernetesVersion"}

@@ -66,14 +66,6 @@ async def test_changed_phases_survive_a_restart_but_not_a_rollback(bench: Bench)
         assert [phase.status for phase in each.operations()[0].state.phases] == ["done", "pending", "pending"]
 
 
-async def test_a_record_that_an_older_coordinator_rewrote_ignores_changed_phases(bench: Bench) -> None:
-    records, rewritten = bench.coordinator.records, record("restart-1", hosts(1), "failed")
-    records.put_operation(record("restart-1", hosts(3), "paused"))
-    journal.update_phase(records, "restart-1", 2, status="running")
-    records.store.put("operation", "restart-1", encode(rewritten))
-    assert Records(records.store).operations() == [rewritten]
-
-
 async def test_the_journal_does_not_grow_with_the_fleet(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "ENDED_KEPT", 4)
     monkeypatch.setattr(journal, "LARGE", 30)

@@ -29,9 +29,3 @@ def test_a_problem_is_reported_with_its_cause(
     assert (result.exit_code, "the message" in result.stdout, "the cause" in result.stdout) == (code, True, True)
     assert ("warning" in result.stdout.lower()) == (severity == "warning")
     assert reasons(kfctl, command) == ["AddonCrashLoop"]
-
-
-@pytest.mark.parametrize("command", ["status", "doctor"])
-def test_a_coordinator_that_cannot_check_is_reported(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
-    fake.overview, fake.health = FINE, None
-    assert reasons(kfctl, command) == ["HealthCheckUnsupported"]

@@ -69,17 +69,15 @@ async def test_preflight_waits_for_a_disconnected_host(running: Running) -> None
     assert await PreflightMembers(version=NEW).run(running.world.coordinator) == Wait("the agent on w-2 to connect")
 
 
-async def test_old_agents_and_silent_workers_are_warnings_and_a_silent_control_plane_is_an_error(
+async def test_silent_workers_are_warnings_and_a_silent_control_plane_is_an_error(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster(running)
     coordinator = running.world.coordinator
-    coordinator.sessions.session("w-1").checks = False
     monkeypatch.setattr(preflight, "RESPONSE_TIMEOUT_S", 0.0)
     monkeypatch.setattr(preflight, "WORKER_TIMEOUT_S", 0.0)
     monkeypatch.setattr(coordinator.remote_checks, "pending", lambda _: {})
     found = dict(await preflight.of_members(coordinator, NEW))
-    assert (found["w-1"].severity, "too old" in found["w-1"].message) == ("warning", True)
     assert (found["cp-2"].severity, found["w-2"]) == ("error", preflight.UNANSWERED)
     with pytest.raises(InvalidInput, match="no longer pending"):
         coordinator.remote_checks.answer("w-2", "any", ())
@@ -142,7 +140,6 @@ def agent_checks() -> Checks:
 
 @pytest.mark.usefixtures("agent")
 async def test_real_agent_runs_checks_for_the_target_version(world: World) -> None:
-    assert world.coordinator.sessions.session("cp-1").checks
     found = await world.coordinator.remote_checks.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
     assert found == (Check("Version", "warning", "v1.37.0"),)
     assert world.coordinator.remote_checks.pending("cp-1") == {}
