@@ -8,9 +8,11 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+import psutil
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host.digest import fingerprint
+from kubefort_agent.host.processes import procfs
 
 _MARKERS = ("run/reboot-required", "run/reboot-needed")
 """Written by package scripts on Debian and Ubuntu, and by zypper."""
@@ -64,9 +66,8 @@ class RebootCheck:
 
     async def refresh(self) -> bool:
         """Check again if that is necessary, and return whether it was."""
-        with contextlib.suppress(OSError):
-            found = re.search(r"^btime (\d+)", (self._root / "proc/stat").read_text(), re.MULTILINE)
-            self._booted = float(found[1]) if found else 0.0
+        with contextlib.suppress(OSError), procfs(self._root):
+            self._booted = psutil.boot_time()
         token = self._fingerprints()
         if token == self._token:
             return False

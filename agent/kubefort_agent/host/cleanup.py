@@ -116,6 +116,7 @@ def _real(root: Path, directory: str) -> str:
 
 
 def _mounts(root: Path) -> list[str]:
+    """Ask the kernel. psutil prefers /etc/mtab, which can miss a volume that must not be deleted."""
     try:
         lines = (root / "proc/self/mounts").read_text(errors="replace").splitlines()
     except OSError:

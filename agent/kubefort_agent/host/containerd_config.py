@@ -206,7 +206,7 @@ def _running(root: Path) -> list[str]:
     for pid in processes.named("containerd", root):
         with contextlib.suppress(OSError):
             if re.search(rf":/system\.slice/{UNIT}$", (root / f"proc/{pid}/cgroup").read_text(), re.MULTILINE):
-                return (root / f"proc/{pid}/cmdline").read_text(errors="replace").split("\0")
+                return processes.command_line(pid, root)
     return []
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import itertools
 import os
@@ -13,9 +14,10 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import psutil
 from kubefort.model.status import Facts, KubeletFiles
 
-from kubefort_agent.host import containerd_config, runtimes
+from kubefort_agent.host import containerd_config, processes, runtimes
 
 CAP_SYS_RESOURCE = 24
 
@@ -127,8 +129,10 @@ async def gather(root: Path = Path("/")) -> HostFacts:
 
 
 def memory(root: Path) -> int:
-    match = re.search(r"^MemTotal:\s+(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE)
-    return int(match[1]) * 1024 if match else 0
+    """Return the size of the memory in bytes, or 0 if it is unknown."""
+    with contextlib.suppress(OSError), processes.procfs(root):
+        return psutil.virtual_memory().total
+    return 0
 
 
 def addresses(root: Path = Path("/")) -> tuple[str, ...]:

@@ -1,57 +1,96 @@
-"""Find listening ports and processes in the host's network namespace, using /proc."""
+"""Find listening ports and processes in the host's network namespace, with psutil."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 from kubefort.errors import KubefortError
 
-LISTEN = "0A"
 POLL_INTERVAL_S = 0.1
 
+_other_root = threading.Lock()
 
-def listening(root: Path = Path("/")) -> set[int]:
-    """Return the listening TCP ports (/proc/net/tcp: address:port in hexadecimal, state)."""
-    ports: set[int] = set()
-    for table in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError):
-            for line in (root / "proc/net" / table).read_text().splitlines()[1:]:
-                fields = line.split()
-                if fields[3] == LISTEN:
-                    ports.add(int(fields[1].rpartition(":")[2], 16))
-    return ports
+
+@contextlib.contextmanager
+def procfs(root: Path) -> Iterator[None]:
+    """Make psutil read the /proc under `root`, and raise OSError for a process that has exited. Do not nest or await.
+
+    psutil has one such path for all threads, so callers with a root other than / take turns.
+    """
+    with contextlib.nullcontext() if root == Path("/") else _other_root:
+        psutil.PROCFS_PATH = str(root / "proc")
+        try:
+            yield
+        except psutil.Error as error:
+            raise OSError(str(error)) from error
+        finally:
+            psutil.PROCFS_PATH = "/proc"
+
+
+async def listening(root: Path) -> set[int]:
+    """Return the listening TCP ports. psutil looks at each open file of each process, so this uses a thread."""
+
+    def ports() -> set[int]:
+        with contextlib.suppress(OSError), procfs(root):
+            sockets = psutil.net_connections("tcp")
+            return {each.laddr.port for each in sockets if each.laddr and each.status == psutil.CONN_LISTEN}
+        return set()
+
+    return await asyncio.to_thread(ports)
 
 
 def named(name: str, root: Path = Path("/")) -> list[int]:
-    """Return the PIDs that run the binary `name`. Processes in other network namespaces are not Kubefort's."""
-    return [pid for pid, binary in _processes(root) if binary == name]
+    """Return the PIDs that run the binary `name`."""
+    return [process.pid for process, words in _processes(root) if os.path.basename(words[0]) == name]
+
+
+def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
+    """Return the PIDs that run the binary `name` with this argument, excluding their worker processes."""
+    parents = {}
+    for process, words in _processes(root):
+        title = " ".join(words).split()  # nginx sets a single title: "nginx: master process nginx -c ..."
+        if argument in title and os.path.basename(title[0]).rstrip(":") == name:
+            with contextlib.suppress(OSError), procfs(root):
+                parents[process.pid] = process.ppid()
+    return [pid for pid, parent in parents.items() if parent not in parents]
 
 
 def age(pid: int, root: Path = Path("/")) -> float:
-    """Return a process's age in seconds (proc(5): field 22, ticks since boot). Raises OSError if it has exited."""
-    ticks = int((root / "proc" / str(pid) / "stat").read_text().rpartition(")")[2].split()[19])
-    return float((root / "proc/uptime").read_text().split()[0]) - ticks / os.sysconf("SC_CLK_TCK")
+    """Return a process's age in seconds. Raises OSError if it has exited."""
+    with procfs(root):
+        # Count from the boot: psutil's Unix times can be a second early.
+        started = psutil.Process(pid).create_time() - psutil.boot_time()
+    return float((root / "proc/uptime").read_text().split()[0]) - started
 
 
 def is_stopped(pid: int, root: Path = Path("/")) -> bool:
     """Return whether a signal or a debugger has stopped a process. Raises OSError if it has exited."""
-    return (root / "proc" / str(pid) / "stat").read_text().rpartition(")")[2].split()[0] in ("T", "t")
+    with procfs(root):
+        return psutil.Process(pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
 
 
-def _processes(root: Path) -> Iterator[tuple[int, str]]:
-    proc = root / "proc"
-    own = _network(proc / "self")
-    for directory in proc.iterdir():
-        if directory.name.isdecimal():
-            with contextlib.suppress(OSError):
-                binary = (directory / "cmdline").read_bytes().split(b"\0")[0].decode(errors="replace")
-                if binary and _network(directory) == own:
-                    yield int(directory.name), os.path.basename(binary)
+def command_line(pid: int, root: Path) -> list[str]:
+    """Return a process's arguments, starting with its binary. Raises OSError if it has exited."""
+    with procfs(root):
+        return psutil.Process(pid).cmdline()
+
+
+def _processes(root: Path) -> list[tuple[psutil.Process, list[str]]]:
+    """Return the processes with their command lines. Those in other network namespaces are not Kubefort's."""
+    found, own = [], _network(root / "proc/self")
+    with procfs(root), contextlib.suppress(IndexError):  # psutil fails on a /proc without processes
+        for pid in psutil.pids():
+            with contextlib.suppress(psutil.Error, OSError):
+                if _network(root / f"proc/{pid}") == own and (words := (process := psutil.Process(pid)).cmdline()):
+                    found.append((process, words))
+    return found
 
 
 def _network(directory: Path) -> str:
@@ -61,29 +100,6 @@ def _network(directory: Path) -> str:
         return ""
 
 
-def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
-    """Return the PIDs that run the binary `name` with this argument, excluding their worker processes."""
-    found = {pid: _parent(root, pid) for pid, _ in _processes(root) if _matches(root, pid, name, argument)}
-    return [pid for pid, parent in found.items() if parent not in found]
-
-
-def _matches(root: Path, pid: int, name: str, argument: str) -> bool:
-    """Match the command line. Split at spaces too: nginx sets a single title, "nginx: master process nginx -c ..."."""
-    try:
-        words = (root / f"proc/{pid}/cmdline").read_bytes().decode(errors="replace").replace("\0", " ").split()
-    except OSError:
-        return False
-    return argument in words and os.path.basename(words[0]).rstrip(":") == name
-
-
-def _parent(root: Path, pid: int) -> int:
-    """Return the parent PID, or 0 if the process has exited (/proc/PID/stat: the name is in parentheses)."""
-    try:
-        return int((root / f"proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-    except OSError:
-        return 0
-
-
 async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root: Path, timeout: float = 90.0) -> None:
     """Wait until the ports are free and, if `argument` is set, no process called `name` runs with it.
 
@@ -91,7 +107,8 @@ async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root
     """
     deadline = time.monotonic() + timeout
     while True:
-        busy = [f"port {port} is still in use" for port in ports if port in listening(root)]
+        taken = await listening(root) if ports else ()
+        busy = [f"port {port} is still in use" for port in ports if port in taken]
         if argument:
             busy += [f"process {pid} is still running" for pid in masters(name, argument, root)]
         if not busy:

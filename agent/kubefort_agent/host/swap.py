@@ -18,7 +18,7 @@ MARK = "# kubefort: swap is off # "
 
 
 def areas(root: Path) -> list[str]:
-    """Return the active swap devices and files."""
+    """Return the active swap devices and files. psutil knows only their total size."""
     try:
         paths = [line.split()[0] for line in (root / "proc/swaps").read_text().splitlines()[1:] if line.split()]
     except OSError:

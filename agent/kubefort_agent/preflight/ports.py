@@ -15,7 +15,7 @@ from kubefort_agent.host.processes import listening
 
 async def free(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the ports are free (kubeadm: Port-NUMBER). The coordinator already listens on its own."""
-    taken = listening(host.root)
+    taken = await listening(host.root)
     wanted = [
         port.number
         for port in of_host(spec)

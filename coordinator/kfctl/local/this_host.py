@@ -72,7 +72,7 @@ def machine_id() -> str:
 
 def hostname() -> str:
     """Return this host's name, which becomes the node name. Raises InvalidInput if Kubernetes would reject it."""
-    return check_host_name(_read("/proc/sys/kernel/hostname") or socket.gethostname())
+    return check_host_name(socket.gethostname())
 
 
 def source_address(towards: str = "") -> str:
@@ -130,8 +130,9 @@ async def check_address(text: str) -> str:
 
 async def facts(address: str) -> Facts:
     """Collect the facts about this host that are sent to the coordinator during enrolment."""
+    import psutil  # most commands do not need it
+
     release = dict(line.split("=", 1) for line in _read("/etc/os-release").splitlines() if "=" in line)
-    meminfo = dict(line.split(":", 1) for line in _read("/proc/meminfo").splitlines() if ":" in line)
     system = os.uname()
     return Facts(
         hostname=hostname(),
@@ -143,7 +144,7 @@ async def facts(address: str) -> Facts:
         kernel=system.release,
         architecture=system.machine,
         cpus=os.cpu_count() or 0,
-        memory=int(meminfo.get("MemTotal", "0").split()[0]) * 1024,
+        memory=psutil.virtual_memory().total,
         cgroup_version=2 if Path("/sys/fs/cgroup/cgroup.controllers").exists() else 1,
         time=time.time(),
     )

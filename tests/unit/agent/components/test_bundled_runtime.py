@@ -34,6 +34,7 @@ from kubefort_agent.resources.smoke_test import SmokeTest
 from kubefort_agent.resources.undo import RemoveImage
 
 from tests.support.agent.binaries import CTR, FakeBinaries
+from tests.support.agent.processes import process
 from tests.support.agent.reconciler import SPEC, Life, Wanted
 
 Place = Callable[[str, str], Path]
@@ -182,11 +183,11 @@ async def test_reset_keeps_images_of_another_namespace(life: Life, place: Place,
     assert data.exists()
 
 
-async def test_reset_stops_only_leftover_shims_of_kubernetes(life: Life, place: Place) -> None:
+async def test_reset_stops_only_leftover_shims_of_kubernetes(life: Life, host: Host) -> None:
     assert await life.cycle(spec())
     shims = {name: await asyncio.create_subprocess_exec("/bin/sleep", "600") for name in ("k8s.io", "moby")}
     for name, shim in shims.items():
-        place(f"/proc/{shim.pid}/cmdline", f"/opt/kubefort/bin/{NEW}/containerd-shim-runc-v2\0-namespace\0{name}\0")
+        process(host.root, shim.pid, f"/opt/kubefort/bin/{NEW}/containerd-shim-runc-v2", "-namespace", name)
     assert await life.cycle(RESET)
     for shim in shims.values():
         with contextlib.suppress(ProcessLookupError):

@@ -3,6 +3,8 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import signal
+import socket
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -12,34 +14,51 @@ from kubefort.errors import KubefortError
 from kubefort.system.process import run
 from kubefort.system.retry import within
 from kubefort_agent.host import Host
-from kubefort_agent.host.processes import listening, named, wait_until_gone
+from kubefort_agent.host.processes import age, is_stopped, listening, masters, named, wait_until_gone
 from kubefort_agent.resources import StaticPod
 
 from tests.support.agent.processes import process
 from tests.support.waiting import until
 
 HEAD = "  sl  local_address rem_address   st\n"
+REST = " 00000000:00000000 00:00000000 00000000 0 0 1"
 
 
 def listen(host: Host, *ports: int) -> None:
-    rows = [f"   {n}: 0100007F:{port:04X} 00000000:0000 0A\n" for n, port in enumerate(ports)]
-    rows.append("   9: 0100007F:1F90 0100007F:0050 01\n")  # 8080, a connection
+    rows = [f"   {n}: 0100007F:{port:04X} 00000000:0000 0A{REST}\n" for n, port in enumerate(ports)]
+    rows.append(f"   9: 0100007F:1F90 0100007F:0050 01{REST}\n")  # 8080, a connection
     host.path("/proc/net/tcp").write_text(HEAD + "".join(rows))
-    host.path("/proc/net/tcp6").write_text(HEAD + f"   0: {'0' * 32}:192B {'0' * 32}:0000 0A\n")  # 6443
+    host.path("/proc/net/tcp6").write_text(HEAD + f"   0: {'0' * 32}:192B {'0' * 32}:0000 0A{REST}\n")  # 6443
 
 
-def test_listening_ports_include_ipv4_and_ipv6(host: Host) -> None:
-    assert listening(host.root) == set()
+async def test_listening_ports_include_ipv4_and_ipv6(host: Host) -> None:
+    assert await listening(host.root) == set()
     listen(host, 2379, 2380)
-    assert listening(host.root) == {2379, 2380, 6443}
+    assert await listening(host.root) == {2379, 2380, 6443}
+
+
+async def test_a_real_process_and_its_port_are_found_until_it_exits(tmp_path: Path) -> None:
+    binary, root = str(tmp_path / "sleeper"), Path("/")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert server.getsockname()[1] in await listening(root)
+    with subprocess.Popen([binary, "600"], executable="/bin/sleep") as child:
+        try:
+            await until(lambda: child.pid in masters("sleeper", "600"))
+            assert age(child.pid) <= age(os.getpid())
+            child.send_signal(signal.SIGSTOP)
+            await until(lambda: is_stopped(child.pid))
+        finally:
+            child.kill()
+        await until(lambda: child.pid not in named("sleeper"))  # a zombie
+    with pytest.raises(OSError, match=str(child.pid)):
+        age(child.pid)
 
 
 def test_process_is_found_only_in_host_network_namespace(host: Host) -> None:
-    process(host, "self", "1", "agent")
-    process(host, "7", "1", "/usr/local/bin/etcd", "--name=cp1")
-    process(host, "8", "2", "etcd")
-    process(host, "9", "1", "etcdctl")
-    process(host, "10", "1")
+    process(host.root, 7, "/usr/local/bin/etcd", "--name=cp1")
+    process(host.root, 8, "etcd", network=2)
+    process(host.root, 9, "etcdctl")
+    process(host.root, 10)
     assert named("etcd", host.root) == [7]
 
 
@@ -48,9 +67,8 @@ def test_process_is_found_only_in_host_network_namespace(host: Host) -> None:
     [("", r"port 2379 [^,]*$"), ("--data-dir=/var/lib/etcd", r"port 2379 .*, process 7 [^,]*$")],
 )
 async def test_stop_timeout_reports_busy_ports_and_processes(host: Host, data: str, pattern: str) -> None:
-    process(host, "self", "1", "agent")
-    process(host, "7", "1", "etcd", "--data-dir=/var/lib/etcd")
-    process(host, "8", "1", "etcd", "--data-dir=/srv/patroni/etcd")
+    process(host.root, 7, "etcd", "--data-dir=/var/lib/etcd")
+    process(host.root, 8, "etcd", "--data-dir=/srv/patroni/etcd")
     listen(host, 2379)
     with pytest.raises(KubefortError) as caught:
         await wait_until_gone("etcd", (2379,), data, host.root, timeout=0)
@@ -58,8 +76,7 @@ async def test_stop_timeout_reports_busy_ports_and_processes(host: Host, data: s
 
 
 async def test_stop_does_not_wait_for_unrelated_etcd(host: Host) -> None:
-    process(host, "self", "1", "agent")
-    process(host, "8", "1", "etcd", "--data-dir=/srv/patroni/etcd")
+    process(host.root, 8, "etcd", "--data-dir=/srv/patroni/etcd")
     (undo,) = await StaticPod("etcd", b"", data="--data-dir=/var/lib/etcd").undo(host)
     await within(5, undo.run(host))
 

@@ -22,6 +22,7 @@ from kubefort_agent.service import config
 from kubefort_agent.service.identity import common_name, lifetime_remaining
 
 from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.processes import meminfo
 from tests.support.waiting import until
 
 Place = Callable[[str, str], Path]
@@ -35,7 +36,7 @@ async def test_facts_of_cgroup_v2_host(host: Host, place: Place, binaries: FakeB
     place("/usr/lib/cni/bridge", "")
     host.path("/opt/cni").mkdir(parents=True)
     host.path("/opt/cni/bin").symlink_to(host.path("/usr/lib/cni"))
-    place("/proc/meminfo", "MemTotal:        2097152 kB\n")
+    place("/proc/meminfo", meminfo(2097152))
     place("/proc/self/status", "CapBnd:\t000001ffffffffff\n")
     found = await facts.gather(host.root)
     own = runtimes.Installed(own=frozenset({"containerd"}))

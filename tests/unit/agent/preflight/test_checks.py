@@ -16,6 +16,7 @@ from kubefort_agent.reconcile.converge import Outcome
 from kubefort_agent.reconcile.report import Report
 
 from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.processes import meminfo
 from tests.support.agent.specs import MASTER, WORKER
 
 Place = Callable[[str, str], Path]
@@ -32,7 +33,7 @@ def named(checks: Iterable[Check]) -> dict[str, Check]:
 async def test_memory_minimum_depends_on_role(
     host: Host, place: Place, spec: NodeSpec, size: int, severity: str
 ) -> None:
-    place("/proc/meminfo", f"MemTotal:       {size * 10**6 // 1024} kB\n")
+    place("/proc/meminfo", meminfo(size * 10**6 // 1024))
     found = named(await machine.memory(host, spec))
     assert (found["Mem"].severity if found else "") == severity
 
@@ -180,7 +181,7 @@ async def test_new_host_checks_are_skipped_on_cluster_member(host: Host, monkeyp
 
 
 async def test_small_host_that_already_runs_is_adopted(host: Host, place: Place) -> None:
-    place("/proc/meminfo", "MemTotal: 1048576 kB\n")
+    place("/proc/meminfo", meminfo(1048576))
     specs = (msgspec.structs.replace(MASTER, adopted=each) for each in (False, True))
     assert [named(await preflight(host, spec, ("Mem",)))["Mem"].severity for spec in specs] == ["error", "warning"]
 

@@ -7,6 +7,8 @@ from kubefort.model.health import BUSY_GRACE_S
 from kubefort.system import files
 from kubefort_agent.reconcile.grace import GracePeriods
 
+from tests.support.agent.processes import process
+
 BUSY = "9000.00 1.00 1.00 1/900 42"
 
 
@@ -39,11 +41,7 @@ def test_an_answer_renews_the_grace_and_a_fault_ends_it(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("state", "unknown"), [("S", True), ("D", True), ("T", False)])
 def test_the_load_does_not_excuse_a_stopped_process(tmp_path: Path, state: str, unknown: bool) -> None:
     files.write(tmp_path / "proc/loadavg", BUSY)
-    files.write(tmp_path / "proc/7/cmdline", "/usr/bin/dockerd\0")
-    files.write(tmp_path / "proc/7/stat", f"7 (dockerd) {state} 1")
-    for name in ("7", "self"):
-        (tmp_path / "proc" / name / "ns").mkdir(parents=True)
-        (tmp_path / "proc" / name / "ns/net").symlink_to("net:[1]")
+    process(tmp_path, 7, "/usr/bin/dockerd", state=state)
     assert GracePeriods(tmp_path).is_unknown("docker", ok=False, timed_out=True) is unknown
 
 

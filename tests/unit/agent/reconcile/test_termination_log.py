@@ -67,10 +67,7 @@ async def test_healthy_or_hung_component_has_no_termination_log(host: Host, plac
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F old\n")
     logs = TerminationLogs(host.root, first=0.0)
     assert (await logs.add(spec(), (Condition("etcd", True),)))[0].log == ()
-    process(host, "self", "1", "agent")
-    directory = process(host, "7", "1", "etcd")
-    ticks = os.sysconf("SC_CLK_TCK")
-    (directory / "stat").write_text(f"7 (etcd) S 1 {'0 ' * 17}{100 * ticks} 0")
+    process(host.root, 7, "etcd", started=100)
     for uptime, log in ((110, ("old",)), (130, ())):
         place("/proc/uptime", f"{uptime}.0 0")
         assert (await logs.add(spec(), (DEAD,)))[0].log == log

@@ -15,6 +15,7 @@ from kubefort_agent.host.containerd import full_reference
 from kubefort_agent.resources import Binary, File, Image, Unit
 
 from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.processes import process
 
 Place = Callable[[str, str], Path]
 
@@ -294,7 +295,7 @@ async def test_only_tools_of_the_right_size_skip_hashing_during_boot(
 ) -> None:
     binary = Binary(Artifact("binary", name, "0" * 64, size), "v1.36.2")
     place(str(binary.path), "wrong")
-    place("/proc/1/stat", "1 (systemd)" + " 0" * 20)
+    process(host.root, 1, "systemd")
     place("/proc/uptime", f"{uptime} 0")
     assert bool(await binary.diff(host)) == found
 

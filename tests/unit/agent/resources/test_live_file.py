@@ -10,14 +10,9 @@ import pytest
 from kubefort_agent.host import Host, processes
 from kubefort_agent.resources import LiveFile
 
+from tests.support.agent.processes import process
+
 PATH = Path("/etc/kubernetes/haproxy/haproxy.cfg")
-
-
-def run(host: Host, pid: int, parent: int, *words: str) -> None:
-    directory = host.path(f"/proc/{pid}")
-    directory.mkdir(parents=True)
-    (directory / "cmdline").write_text("\0".join((*words, "")))
-    (directory / "stat").write_text(f"{pid} (a (b) c) S {parent} 1 1")
 
 
 @pytest.fixture
@@ -28,10 +23,10 @@ def signals(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
 
 
 async def test_master_process_is_signalled_once_per_change(host: Host, signals: list[tuple[int, int]]) -> None:
-    run(host, 10, 1, "/usr/sbin/haproxy", "-W", "-f", str(PATH))
-    run(host, 11, 10, "/usr/sbin/haproxy", "-W", "-f", str(PATH))
-    run(host, 12, 1, "haproxy", "-f", "/etc/haproxy/haproxy.cfg")
-    run(host, 13, 1, "vi", str(PATH))
+    process(host.root, 10, "/usr/sbin/haproxy", "-W", "-f", str(PATH))
+    process(host.root, 11, "/usr/sbin/haproxy", "-W", "-f", str(PATH), parent=10)
+    process(host.root, 12, "haproxy", "-f", "/etc/haproxy/haproxy.cfg")
+    process(host.root, 13, "vi", str(PATH))
     for content in (b"one", b"two"):
         resource = LiveFile(PATH, content, "haproxy", signal.SIGUSR2)
         assert await resource.diff(host)
@@ -62,6 +57,6 @@ async def test_undo_removes_file_and_directory(host: Host, signals: list[tuple[i
 
 
 def test_nginx_master_is_found_by_process_title(host: Host) -> None:
-    run(host, 10, 1, "nginx: master process nginx -c /etc/kubernetes/nginx/nginx.conf -g daemon off;")
-    run(host, 11, 10, "nginx: worker process")
+    process(host.root, 10, "nginx: master process nginx -c /etc/kubernetes/nginx/nginx.conf -g daemon off;")
+    process(host.root, 11, "nginx: worker process", parent=10)
     assert processes.masters("nginx", "/etc/kubernetes/nginx/nginx.conf", host.root) == [10]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from pathlib import Path
 from unittest import mock
 
 from kubefort_agent.host import Host, proxy_rules
 from kubefort_agent.resources.proxy_mode import ProxyMode
+
+from tests.support.agent.processes import process
 
 
 async def test_rules_are_removed_when_the_new_mode_runs(host: Host) -> None:
@@ -32,10 +32,10 @@ async def test_rules_are_removed_when_the_new_mode_runs(host: Host) -> None:
             remove.assert_called_once_with("nftables", host.root)
 
 
-async def test_mode_none_waits_for_the_process_to_exit(host: Host, place: Callable[[str, str], Path]) -> None:
-    process, none = place("/proc/7/cmdline", "/usr/local/bin/kube-proxy\0"), ProxyMode("none", ("127.0.0.1", 1))
+async def test_mode_none_waits_for_the_process_to_exit(host: Host) -> None:
+    proxy, none = process(host.root, 7, "/usr/local/bin/kube-proxy"), ProxyMode("none", ("127.0.0.1", 1))
     await ProxyMode("iptables", none.metrics).apply(host)
     await none.apply(host)
     assert await none.diff(host) == ()
-    process.unlink()
+    (proxy / "cmdline").unlink()
     assert await none.diff(host)

@@ -18,6 +18,8 @@ from kubefort_agent.reconcile.converge import observe
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.resources import StaticPod, StopBarrier
 
+from tests.support.agent.processes import process
+
 POD = StaticPod("etcd", b"command: [etcd, --a=1, --b=2]\n")
 KUBEADM_MANIFEST = b"command: [etcd, --b=2, --a=1, --initial-cluster=x]\nstatus: {}\n"
 
@@ -98,7 +100,7 @@ async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(
         shutil.rmtree(host.path(f"/proc/{pid}"))
 
     for pid, directory in ((7, "ours"), (8, "theirs")):
-        files.write(host.path(f"/proc/{pid}/cmdline"), f"etcd\0--data-dir={directory}")
+        process(host.root, pid, "etcd", f"--data-dir={directory}")
         files.write(host.path(f"/proc/{pid}/cgroup"), "0::/kubepods/burstable")
     monkeypatch.setattr(staticpods, "STOP_TIMEOUT_S", 0.0)
     monkeypatch.setattr(host.systemd, "restart", restart)
@@ -107,22 +109,16 @@ async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(
     assert done == ["kubelet.service", 7]
 
 
-def started(host: Host, pid: int, binary: str, at: int) -> None:
-    """Add a fake process that started `at` seconds after boot."""
-    files.write(host.path(f"/proc/{pid}/cmdline"), binary)
-    files.write(host.path(f"/proc/{pid}/stat"), f"{pid} ({binary}) {'0 ' * 19}{at * os.sysconf('SC_CLK_TCK')}")
-
-
 @pytest.mark.parametrize("then", ["the pod starts", "kubelet exits"])
 async def test_kubelet_restart_waits_for_pods_to_start(host: Host, monkeypatch: pytest.MonkeyPatch, then: str) -> None:
-    files.write(host.path("/proc/7/cmdline"), "kubelet")
+    process(host.root, 7, "kubelet")
     await POD.apply(host)
     monkeypatch.setattr(staticpods, "START_TIMEOUT_S", 3600.0)
     a_minute_ago = time.time() - 60
     os.utime(host.path(POD.path), (a_minute_ago, a_minute_ago))
     files.write(host.path("/proc/uptime"), "1000.0 0.0")
-    started(host, 8, "etcd", at=100)  # from the previous manifest, still terminating
-    started(host, 9, "etcd", at=1000)  # kubelet has not seen it yet
+    process(host.root, 8, "etcd", started=100)  # from the previous manifest, still terminating
+    process(host.root, 9, "etcd", started=1000)  # kubelet has not seen it yet
     waiting = asyncio.create_task(staticpods.wait_until_started(host))
     await asyncio.sleep(3 * processes.POLL_INTERVAL_S)
     assert not waiting.done()
