@@ -31,7 +31,7 @@ from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.api.limits import Limits
+from kubefort_coordinator.api.transport.limits import Limits
 from kubefort_coordinator.state.records import OperatorRecord
 from kubefort_coordinator.util.budget import Budget
 
@@ -55,7 +55,13 @@ REJECTED = (
 )
 _QUOTA = Limits().operator
 UNTHROTTLED = Limits(
-    outsider=_QUOTA, host=_QUOTA, viewer=_QUOTA, viewer_share=1e6, turn_s=0.0, outsider_s=3600.0, answer_s=3600.0
+    unauthenticated=_QUOTA,
+    host=_QUOTA,
+    viewer=_QUOTA,
+    viewer_share=1e6,
+    turn_s=0.0,
+    authenticate_s=3600.0,
+    answer_s=3600.0,
 )
 """With the usual limits, most messages would wait instead of reaching the code. The limits have their own tests."""
 _UNSAFE = re.compile("[\0-\t\x0b-\x1f\x7f-\x9f\u202e]")

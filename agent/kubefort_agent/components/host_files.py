@@ -19,7 +19,7 @@ from kubefort.system.paths import CONFIG, KUBELET
 
 from kubefort_agent.components.component import Component, Context, Mount
 from kubefort_agent.resources import File, Resource, Secret
-from kubefort_agent.resources.host_files import Insert, ProvidedFile, RegistryLogin
+from kubefort_agent.resources.host_files import Insert, OperatorFile, RegistryLogin
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 LOGINS = KUBELET / "config.json"
@@ -39,10 +39,10 @@ def resources(context: Context) -> Iterator[Resource]:
     )
     for file in cluster.files:
         content = Insert(host_files.secret_name(file.source)) if file.source else file.content or ""
-        yield ProvidedFile(Path(file.path), (content,), int(file.mode, 8))
+        yield OperatorFile(Path(file.path), (content,), int(file.mode, 8))
     yield from _registries(cluster, Path(context.facts.containerd_certs_dir))
     if cluster.proxy is not None:
-        yield ProvidedFile(PROXY_ENVIRONMENT, tuple(_environment(cluster.proxy, no_proxy(spec))))
+        yield OperatorFile(PROXY_ENVIRONMENT, tuple(_environment(cluster.proxy, no_proxy(spec))))
         drop_in = f"[Service]\nEnvironmentFile=-{PROXY_ENVIRONMENT}\n".encode()
         for unit in ("containerd.service", "kubelet.service"):
             yield File(Path(f"/etc/systemd/system/{unit}.d/kubefort-proxy.conf"), drop_in, unit=unit)
@@ -62,9 +62,9 @@ def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
     for name, registry in cluster.registries.items():
         if registry.ca_file:
             ca = Insert(host_files.secret_name(registry.ca_file))
-            yield ProvidedFile(directory / name / "kubefort-ca.pem", (ca,), 0o644)
+            yield OperatorFile(directory / name / "kubefort-ca.pem", (ca,), 0o644)
         if registry.mirrors or registry.ca_file or registry.insecure_skip_verify or registry.plain_http:
-            yield ProvidedFile(directory / name / "hosts.toml", tuple(_hosts_toml(cluster, name, directory)))
+            yield OperatorFile(directory / name / "hosts.toml", tuple(_hosts_toml(cluster, name, directory)))
         if registry.username:  # kubelet finds Docker Hub's credentials only under this name
             yield RegistryLogin(
                 LOGINS, "https://index.docker.io/v1/" if name == _DOCKER_HUB else name, _login(registry)

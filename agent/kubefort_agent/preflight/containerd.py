@@ -18,7 +18,7 @@ from kubefort_agent.host import Host, containerd_plan, facts
 from kubefort_agent.host.containerd_merge import hosts_files, legacy_registries
 from kubefort_agent.host.containerd_plan import Plan
 from kubefort_agent.host.edits import changed_keys, get, local, read
-from kubefort_agent.resources.host_files import ProvidedFile
+from kubefort_agent.resources.host_files import OperatorFile
 
 NAME = "ContainerdConfig"
 
@@ -96,7 +96,7 @@ async def registry_files(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the hosts.toml files for `registries` displace no settings of the owner (RegistryConfig)."""
     found = []
     for resource in host_files.resources(Context(spec, await facts.gather(host.root))):
-        if not isinstance(resource, ProvidedFile) or resource.parts[:1] != (host_files.HOSTS_HEADER,):
+        if not isinstance(resource, OperatorFile) or resource.parts[:1] != (host_files.HOSTS_HEADER,):
             continue
         text, directory = read(host.root, str(resource.path)), resource.path.parent
         if text is None:  # containerd uses certificates in the directory only while there is no hosts.toml

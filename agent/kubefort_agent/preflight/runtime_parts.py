@@ -25,7 +25,7 @@ TOLERATES_MISSING_PARSER = (1, 6, 18)
 """Older containerd versions start no container if AppArmor is on and apparmor_parser is missing (containerd#7547)."""
 
 
-async def provided(host: Host, spec: NodeSpec) -> list[Check]:
+async def available(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that containerd and runc are installed or in the bundle."""
     installed = runtimes.installed(host.root)
     if spec.cluster.container_runtime.source == "bundle" and not artifacts_of("containerd", spec.artifacts):
@@ -113,7 +113,7 @@ async def selinux(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 CHECKS = {
-    "ContainerRuntime": provided,
+    "ContainerRuntime": available,
     "ContainerdVersion": containerd_version,
     "CNI": network_plugins,
     "AppArmor": apparmor,

@@ -38,7 +38,7 @@ class Insert:
 
 
 @dataclass(frozen=True)
-class ProvidedFile(Resource):
+class OperatorFile(Resource):
     """A file that consists of text and secrets. A Secret resource must have fetched each secret before."""
 
     path: Path

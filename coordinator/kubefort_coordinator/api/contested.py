@@ -23,8 +23,8 @@ from kubefort.model.status import NodeStatus
 
 from kubefort_coordinator.agents.pacing import silence_limit
 from kubefort_coordinator.api.authorization import Caller
-from kubefort_coordinator.api.connection import Connection
-from kubefort_coordinator.api.metering import CONNECTION
+from kubefort_coordinator.api.transport.connection import Connection
+from kubefort_coordinator.api.transport.metering import CONNECTION
 from kubefort_coordinator.context import Coordinator
 
 MAX_STREAMS = 4

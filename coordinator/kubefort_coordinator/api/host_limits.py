@@ -1,6 +1,6 @@
 """Apply a host's budgets and the checks of its messages to every RPC of a service.
 
-While a call waits for its budget, nothing is read from it, so gRPC's flow control stops the sender. api/limits.py
+While a call waits for its budget, nothing is read from it, so gRPC's flow control stops the sender. api/transport/
 bounds the connections, calls and bytes that can wait; this module bounds the work that they cause.
 """
 

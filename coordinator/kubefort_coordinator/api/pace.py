@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from kubefort.v1 import fleet_pb2 as wire
 
 from kubefort_coordinator.agents.pacing import silence_limit
-from kubefort_coordinator.api.metering import CONNECTION
+from kubefort_coordinator.api.transport.metering import CONNECTION
 from kubefort_coordinator.context import Coordinator
 
 

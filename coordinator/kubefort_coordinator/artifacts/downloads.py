@@ -1,11 +1,11 @@
 """The bound on the downloads that the coordinator serves at once, and the queue of the hosts that wait.
 
-    waiting ──a free place──▶ sending ──TURN_S──▶ overdue ──STALLED_S──▶ stalled
+    waiting ──a free slot──▶ sending ──TURN_S──▶ overdue ──STALLED_S──▶ stalled
        ▲                                             │                      │
        └────────────── the host has taken its last chunk ───────────────────┘
 
 Each worker gets a time slice, which ends whatever the worker does, so one that reads slowly or not at all costs the
-others no more than one that reads fast. Control-plane hosts go first, and keep their places as long as they read.
+others no more than one that reads fast. Control-plane hosts go first, and keep their slots as long as they read.
 A host has one time slice, and one chunk in memory, at a time.
 """
 
@@ -17,7 +17,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-PLACES = 16
+SLOTS = 16
 """Hosts that are sent to at once. They fill the link unless each takes less than a sixteenth of it."""
 OVERDUE = 32
 """Further hosts that may still be taking the last chunk of a time slice. It protects a slow link."""
@@ -58,8 +58,8 @@ class Download:
 class DownloadQueue:
     """Gives downloads their time slices. No call costs more with more hosts."""
 
-    def __init__(self, places: int = PLACES) -> None:
-        self._places = places
+    def __init__(self, slots: int = SLOTS) -> None:
+        self._slots = slots
         self._hosts: dict[str, _Host] = {}
         self._urgent: OrderedDict[_Host, None] = OrderedDict()
         self._others: OrderedDict[_Host, None] = OrderedDict()
@@ -73,7 +73,7 @@ class DownloadQueue:
 
     @property
     def waiting(self) -> int:
-        """The number of hosts that wait for a place."""
+        """The number of hosts that wait for a slot."""
         return len(self._urgent) + len(self._others)
 
     def delays(self, hosts: Iterable[str]) -> bool:
@@ -127,7 +127,7 @@ class DownloadQueue:
         self._admit()
 
     def _admit(self) -> None:
-        while self.waiting and self.sending < self._places + min(0, OVERDUE - len(self._overdue)):
+        while self.waiting and self.sending < self._slots + min(0, OVERDUE - len(self._overdue)):
             host, _ = (self._urgent or self._others).popitem(last=False)
             host.current = host.waiting.popleft()
             host.current.may_send.set()

@@ -14,9 +14,9 @@ import grpc.aio
 from kubefort.errors import KubefortError
 
 from kubefort_coordinator.api.authorization import Caller
-from kubefort_coordinator.api.limits import KIB, Limits
-from kubefort_coordinator.api.listener import Listener
-from kubefort_coordinator.api.metering import MeteringInterceptor
+from kubefort_coordinator.api.transport.limits import KIB, Limits
+from kubefort_coordinator.api.transport.listener import Listener
+from kubefort_coordinator.api.transport.metering import MeteringInterceptor
 from kubefort_coordinator.state.records import Records
 
 _OPTIONS = (

@@ -32,8 +32,8 @@ from kubefort_coordinator.state.store.sqlite import SqliteStore
 REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
-_PROVIDED = f"secrets/{host_files.SECRET_PREFIX}"
-_PRUNED = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _PROVIDED)
+_HOST_FILES = f"secrets/{host_files.SECRET_PREFIX}"
+_PRUNED = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _HOST_FILES)
 
 
 class Replica:
@@ -161,7 +161,7 @@ class Replica:
         self._replicated = None if changed or any(name.startswith(_PRUNED) for name in missing) else versions
         for name, content in changed:
             store.put("file", name, content)
-        used = in_use(Records(store)) if any(name.startswith(_PROVIDED) for name in missing) else set()
+        used = in_use(Records(store)) if any(name.startswith(_HOST_FILES) for name in missing) else set()
         for name in missing:  # other keys are never deleted: if lost here, they stay elsewhere
             if name.startswith(_PRUNED) and name.removeprefix("secrets/") not in used:
                 store.delete("file", name)

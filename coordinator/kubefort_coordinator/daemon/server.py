@@ -15,7 +15,7 @@ from kubefort_coordinator.api.authorization import AuthorizationInterceptor
 from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.api.enrolment import Enrolment
 from kubefort_coordinator.api.fleet import Fleet
-from kubefort_coordinator.api.limits import KIB, MIB, Limits
+from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import kube_proxy_gc, scheduler, service_addresses

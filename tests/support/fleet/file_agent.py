@@ -20,7 +20,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.preflight import preflight
 from kubefort_agent.resources import Resource
-from kubefort_agent.resources.host_files import ProvidedFile
+from kubefort_agent.resources.host_files import OperatorFile
 from kubefort_agent.service.agent import Agent
 
 
@@ -28,7 +28,7 @@ class OnlyFiles:
     """Derives all resources, so that this costs what it does on a real host, and keeps the operator's files."""
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
-        return tuple(each for each in desired.resources(spec, facts) if isinstance(each, ProvidedFile))
+        return tuple(each for each in desired.resources(spec, facts) if isinstance(each, OperatorFile))
 
     def probes(self, spec: NodeSpec) -> Sequence[Probe]:
         return ()

@@ -19,9 +19,9 @@ from kubefort.errors import KubefortError, Refused, describe
 from kubefort.pki import identity
 from kubefort.system import log
 
-from kubefort_coordinator.api.connection import Connection
-from kubefort_coordinator.api.limits import KIB, Limits, Quota
-from kubefort_coordinator.api.listener import Listener
+from kubefort_coordinator.api.transport.connection import Connection
+from kubefort_coordinator.api.transport.limits import KIB, Limits, Quota
+from kubefort_coordinator.api.transport.listener import Listener
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.leadership import LeaderElection
 from kubefort_coordinator.daemon.metrics.trust import Trust
@@ -31,7 +31,7 @@ from kubefort_coordinator.util.sampled_log import SampledLog
 LOG = log.get("metrics")
 
 SCRAPER = Quota(connections=8, calls=8, downloads=1, buffered=96 * KIB, rate=512 * KIB)
-LIMITS = Limits(outsiders=16, waiting=128, silent=64)
+LIMITS = Limits(slots=16, waiting=128, silent=64)
 REQUEST_BYTES = 8 * KIB
 SCRAPE_S = 30.0
 """The longest life of a connection, also for a client that does not read the response."""

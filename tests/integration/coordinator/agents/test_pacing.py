@@ -15,8 +15,8 @@ from kubefort.v1 import fleet_pb2 as wire
 from kubefort_agent.service import link
 from kubefort_coordinator.agents import pacing, sessions
 from kubefort_coordinator.api import pace
-from kubefort_coordinator.api.limits import Limits
-from kubefort_coordinator.api.listener import Listener
+from kubefort_coordinator.api.transport.limits import Limits
+from kubefort_coordinator.api.transport.listener import Listener
 from kubefort_coordinator.operations.etcd import restore
 
 from tests.support.coordinator.world import LONG, World

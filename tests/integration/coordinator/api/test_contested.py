@@ -19,7 +19,7 @@ from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.api import contested
-from kubefort_coordinator.api.limits import Limits
+from kubefort_coordinator.api.transport.limits import Limits
 from kubefort_coordinator.state.records import FleetCARecord
 
 from tests.support.coordinator.operators import status_of

@@ -54,12 +54,10 @@ def unprepared(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
     return msgspec.structs.replace(status, converged=spec.stage == "enrolled")
 
 
-async def test_no_more_hosts_are_served_than_there_are_places(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_no_more_hosts_are_served_than_there_are_slots(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(downloads, "TURN_S", LONG)
     await running.bootstrap(ONE)
-    queue = running.world.coordinator.downloads = downloads.DownloadQueue(places=2)
+    queue = running.world.coordinator.downloads = downloads.DownloadQueue(slots=2)
     artifact = add_artifact(running, 32 << 20)
     hosts = [(await running.join(f"w-{number}", "worker"))[0] for number in range(4)]
     async with contextlib.AsyncExitStack() as stack:
@@ -68,12 +66,12 @@ async def test_no_more_hosts_are_served_than_there_are_places(
     await running.world.until(lambda: (queue.sending, queue.waiting) == (0, 0))
 
 
-async def test_host_that_does_not_read_cannot_keep_the_only_place(
+async def test_host_that_does_not_read_cannot_keep_the_only_slot(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(downloads, "TURN_S", 0.1)
     await running.bootstrap(ONE)
-    running.world.coordinator.downloads = downloads.DownloadQueue(places=1)
+    running.world.coordinator.downloads = downloads.DownloadQueue(slots=1)
     artifact = add_artifact(running, (32 << 20) + 1)
     hostile, *honest = [(await running.join(f"w-{number}", "worker"))[0] for number in range(3)]
     async with unread(hostile, artifact):
@@ -84,7 +82,7 @@ async def test_host_that_does_not_read_cannot_keep_the_only_place(
 async def test_waiting_is_shown_and_trips_no_timeout(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await running.bootstrap(ONE)
     world, artifact = running.world, add_artifact(running, 1000)
-    queue = world.coordinator.downloads = downloads.DownloadQueue(places=1)
+    queue = world.coordinator.downloads = downloads.DownloadQueue(slots=1)
     monkeypatch.setattr(downloads, "TURN_S", LONG)
     monkeypatch.setattr(artifact_stream, "KEEPALIVE_S", 0.05)
     monkeypatch.setattr("kubefort_agent.service.coordinator_client.CHUNK_TIMEOUT", 1.5)

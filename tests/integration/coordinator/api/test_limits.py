@@ -19,7 +19,7 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
-from kubefort_coordinator.api.limits import KIB, MIB, Limits
+from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
 from structlog.testing import capture_logs
 
 from tests.support.coordinator.world import LONG, World
@@ -27,16 +27,16 @@ from tests.support.fleet import cluster
 from tests.support.hostile.http2 import Client, connect, framed, tls
 
 ENROL, SECRET, REPORT = "EnrolmentService/Enrol", "FleetService/FetchSecret", "FleetService/ReportChecks"
-LIMITS = Limits(outsiders=16, waiting=64, silent=64, turn_s=0.02, request_s=LONG, outsider_s=LONG, crowded_s=LONG)
+LIMITS = Limits(slots=16, waiting=64, silent=64, turn_s=0.02, request_s=LONG, authenticate_s=LONG, crowded_s=LONG)
 
 
 class Served(World):
     worker: Identity
 
-    def outsider(self, source: str = "127.0.0.2") -> AbstractAsyncContextManager[Client]:
+    def unauthenticated(self, source: str = "127.0.0.2") -> AbstractAsyncContextManager[Client]:
         return connect("127.0.0.1", self.enrolment_port, source, tls())
 
-    def member(self, who: Identity | None = None) -> AbstractAsyncContextManager[Client]:
+    def authenticated(self, who: Identity | None = None) -> AbstractAsyncContextManager[Client]:
         return connect("127.0.0.1", self.fleet_port, "127.0.0.3", tls(who or self.worker))
 
     async def serves_others(self) -> None:
@@ -92,7 +92,7 @@ def is_open(client: socket.socket) -> bool:
     [
         pytest.param(["127.0.0.1"], b"", LONG, id="silent, from the honest clients' address"),
         pytest.param(["127.0.0.1"], b"\x16", 1.0, id="stalled, from the honest clients' address"),
-        pytest.param(["127.0.0.2", "127.0.0.3", "127.0.0.4"], b"\x16", LONG, id="stalled, in all places"),
+        pytest.param(["127.0.0.2", "127.0.0.3", "127.0.0.4"], b"\x16", LONG, id="stalled, in all slots"),
     ],
 )
 async def test_idle_connections_are_bounded_and_do_not_lock_out_others(
@@ -118,18 +118,26 @@ async def test_flood_of_silent_connections_spares_a_slow_client_at_another_addre
             assert is_open(slow)
 
 
-async def test_outsider_is_disconnected_in_time_but_a_member_is_not(serve: Serve) -> None:
-    async with serve(replace(LIMITS, outsider_s=1.0, crowded_s=1.0)) as world, world.member() as member:
-        await member.call(SECRET, framed(b""))
-        async with world.outsider() as outsider:
-            outsider.open(ENROL)
-            await outsider.until_closed()
-        await member.call(SECRET, framed(b""))
+async def test_only_an_unauthenticated_client_is_disconnected_in_time(serve: Serve) -> None:
+    async with (
+        serve(replace(LIMITS, authenticate_s=1.0, crowded_s=1.0)) as world,
+        world.authenticated() as authenticated,
+    ):
+        await authenticated.call(SECRET, framed(b""))
+        async with world.unauthenticated() as unauthenticated:
+            unauthenticated.open(ENROL)
+            await unauthenticated.until_closed()
+        await authenticated.call(SECRET, framed(b""))
 
 
-async def test_outsider_cannot_make_the_coordinator_buffer_a_large_message(serve: Serve) -> None:
-    async with serve(replace(LIMITS, outsider_s=1.0, crowded_s=1.0)) as world, world.outsider() as outsider:
-        sending = asyncio.create_task(outsider.send(outsider.open(ENROL), framed(bytes(32 * MIB), claimed=1 << 30)))
+async def test_unauthenticated_client_cannot_make_the_coordinator_buffer_a_large_message(serve: Serve) -> None:
+    async with (
+        serve(replace(LIMITS, authenticate_s=1.0, crowded_s=1.0)) as world,
+        world.unauthenticated() as unauthenticated,
+    ):
+        sending = asyncio.create_task(
+            unauthenticated.send(unauthenticated.open(ENROL), framed(bytes(32 * MIB), claimed=1 << 30))
+        )
         most = 0
         while not sending.done():
             connections = world.server._enrolment.listener.connections.values()
@@ -140,46 +148,49 @@ async def test_outsider_cannot_make_the_coordinator_buffer_a_large_message(serve
 
 
 async def test_host_with_too_many_unfinished_bytes_is_disconnected(serve: Serve) -> None:
-    async with serve(LIMITS) as world, world.member() as member:
+    async with serve(LIMITS) as world, world.authenticated() as authenticated:
         with contextlib.suppress(OSError):
             for _ in range(5):
-                await member.send(member.open(REPORT), framed(bytes(MIB), claimed=MIB + 1))
-        await member.until_closed()
-        assert member.sent > 3 * MIB
+                await authenticated.send(authenticated.open(REPORT), framed(bytes(MIB), claimed=MIB + 1))
+        await authenticated.until_closed()
+        assert authenticated.sent > 3 * MIB
 
 
 async def test_finished_calls_free_their_bytes(serve: Serve) -> None:
     request = framed(wire.FetchSecretRequest(name="x" * 1000).SerializeToString() * 60)
-    async with serve(replace(LIMITS, host=replace(LIMITS.host, buffered=128 * KIB))) as world, world.member() as member:
-        member.open(REPORT)  # another call stays open, as an agent's session does
+    async with (
+        serve(replace(LIMITS, host=replace(LIMITS.host, buffered=128 * KIB))) as world,
+        world.authenticated() as authenticated,
+    ):
+        authenticated.open(REPORT)  # another call stays open, as an agent's session does
         for _ in range(10):
-            await member.call(SECRET, request)
-        assert not member.closed
+            await authenticated.call(SECRET, request)
+        assert not authenticated.closed
 
 
 async def test_calls_of_a_host_are_bounded_in_number_and_time(serve: Serve) -> None:
     limits = replace(LIMITS, host=replace(LIMITS.host, calls=3), request_s=2.0)
-    async with serve(limits) as world, world.member() as member:
-        streams = [member.open(REPORT) for _ in range(4)]
+    async with serve(limits) as world, world.authenticated() as authenticated:
+        streams = [authenticated.open(REPORT) for _ in range(4)]
         while not any(each.ended for each in streams):
             await asyncio.sleep(0.01)
         assert sum(each.ended for each in streams) == 1
         for each in streams:
-            await member.answer(each)
+            await authenticated.answer(each)
 
 
 async def test_connections_of_a_host_are_bounded_and_a_revoked_key_loses_them(serve: Serve) -> None:
     async with serve(LIMITS) as world, contextlib.AsyncExitStack() as held:
-        stolen = [await held.enter_async_context(world.member()) for _ in range(8)]
+        stolen = [await held.enter_async_context(world.authenticated()) for _ in range(8)]
         for each in stolen:
             await each.call(SECRET, framed(b""))
-        async with world.member() as ninth:
+        async with world.authenticated() as ninth:
             ninth.open(SECRET)
             await ninth.until_closed()
         key, ca = identity.new_key(), world.coordinator.pki.fleet_ca
         certificate = ca.sign(identity.new_csr(key, "w-0001"), "w-0001", (identity.AGENTS,))
         world.coordinator.publisher.update_host("w-0001", key_hashes=(identity.certificate_hash(certificate),))
-        async with world.member(Identity(key, certificate, ca.certificate)) as owner:
+        async with world.authenticated(Identity(key, certificate, ca.certificate)) as owner:
             await owner.call(SECRET, framed(b""))
             await stolen[0].until_closed()
             assert not owner.closed
@@ -187,7 +198,7 @@ async def test_connections_of_a_host_are_bounded_and_a_revoked_key_loses_them(se
 
 async def test_compressed_messages_and_large_metadata_are_refused(serve: Serve) -> None:
     method = "ControlService/ListTokens"
-    async with serve(LIMITS) as world, world.member(world.operator) as client:
+    async with serve(LIMITS) as world, world.authenticated(world.operator) as client:
         assert await client.call(method, framed(b""))
         assert not await client.call(method, framed(gzip.compress(b""), compressed=True), {"grpc-encoding": "gzip"})
         assert not await client.call(method, framed(b""), {"x": "x" * 5000})
@@ -201,12 +212,12 @@ async def test_operator_can_send_a_large_first_request(serve: Serve) -> None:
 
 async def test_wrong_tokens_are_logged_with_their_source_and_without_the_secret(serve: Serve) -> None:
     csr, secret = identity.new_csr(identity.new_key(), "x"), "s3cr3ts3cr3ts3cr"
-    async with serve(LIMITS) as world, world.outsider("127.0.0.9") as outsider:
+    async with serve(LIMITS) as world, world.unauthenticated("127.0.0.9") as unauthenticated:
         facts = document.encode(world.host("x", machine_id="b" * 32).facts)
         with capture_logs() as entries:
             for token in [f"abcdef.{secret}", secret] * 15:
                 request = wire.EnrolRequest(token=token, csr=csr, facts=facts)
-                assert not await outsider.call(ENROL, framed(request.SerializeToString()))
+                assert not await unauthenticated.call(ENROL, framed(request.SerializeToString()))
     logged = [(each["source"], each["token_id"]) for each in entries if "token_id" in each]
     assert logged == [("127.0.0.9", "abcdef"), ("127.0.0.9", "")] * 5
     assert secret not in repr(entries)

@@ -17,8 +17,8 @@ from kubefort.model.text import one_line, quoted
 from kubefort.redaction import sources
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator.api import metering
 from kubefort_coordinator.api.redaction import without_quotations
+from kubefort_coordinator.api.transport import metering
 from kubefort_coordinator.state.records import OperationRecord
 from kubefort_coordinator.util.budget import Budget
 

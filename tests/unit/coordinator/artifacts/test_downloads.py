@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from kubefort_coordinator.artifacts.downloads import OVERDUE, PLACES, STALLED_S, TURN_S, Download, DownloadQueue
+from kubefort_coordinator.artifacts.downloads import OVERDUE, SLOTS, STALLED_S, TURN_S, Download, DownloadQueue
 
 
 class Scene:
@@ -72,12 +72,12 @@ async def scene() -> AsyncIterator[Scene]:
 async def test_places_are_always_full_and_go_to_hosts_in_order_of_arrival(scene: Scene, hosts: int) -> None:
     downloads = [scene.start(f"w{number}") for number in range(hosts)]
     for number, each in enumerate(downloads):
-        assert scene.sending() == downloads[number : number + PLACES]
+        assert scene.sending() == downloads[number : number + SLOTS]
         scene.finish(each)
 
 
 async def test_host_with_many_downloads_gets_as_many_turns_as_any_other(scene: Scene) -> None:
-    downloads = [scene.start("greedy") for _ in range(4)] + [scene.start(f"w{n}") for n in range(2 * PLACES - 1)]
+    downloads = [scene.start("greedy") for _ in range(4)] + [scene.start(f"w{n}") for n in range(2 * SLOTS - 1)]
     had = [each for _ in range(16) for each in scene.turn(downloads)]
     assert {*Counter(each.host.name for each in had).values()} == {8}
     assert [had.count(each) for each in downloads[:4]] == [2, 2, 2, 2]
@@ -94,10 +94,10 @@ async def test_control_plane_host_gets_the_next_place_and_keeps_it_while_it_read
 
 
 async def test_hosts_that_stop_reading_lose_their_places_after_one_turn(scene: Scene) -> None:
-    for number in range(PLACES):
+    for number in range(SLOTS):
         scene.start(f"stalled{number}")
         scene.start(f"stalled{number}")
-    honest = [scene.start(f"w{number}") for number in range(PLACES)]
+    honest = [scene.start(f"w{number}") for number in range(SLOTS)]
     scene.turn(honest)
     assert all(scene.turn(honest) == honest for _ in range(40))
 
@@ -105,9 +105,9 @@ async def test_hosts_that_stop_reading_lose_their_places_after_one_turn(scene: S
 async def test_slow_link_is_not_overfilled_and_dead_hosts_do_not_block_it(scene: Scene) -> None:
     downloads = [scene.start(f"w{number}") for number in range(100)]
     started = [each for _ in range(10) for each in scene.turn([])]
-    assert started == downloads[: PLACES + OVERDUE]
+    assert started == downloads[: SLOTS + OVERDUE]
     scene.wait(STALLED_S + TURN_S - scene.now)
-    assert scene.sending() == downloads[PLACES + OVERDUE :][:PLACES]
+    assert scene.sending() == downloads[SLOTS + OVERDUE :][:SLOTS]
 
 
 async def test_lone_download_never_waits(scene: Scene) -> None:
@@ -119,7 +119,7 @@ async def test_lone_download_never_waits(scene: Scene) -> None:
 
 
 async def test_host_is_delayed_only_while_hosts_wait(scene: Scene) -> None:
-    first, *_, last, gone = (scene.start(f"w{number}") for number in range(PLACES + 2))
+    first, *_, last, gone = (scene.start(f"w{number}") for number in range(SLOTS + 2))
     scene.finish(first)
     assert [scene.queue.delays([name]) for name in ("w1", last.host.name, gone.host.name)] == [False, True, True]
     scene.finish(gone)
@@ -127,7 +127,7 @@ async def test_host_is_delayed_only_while_hosts_wait(scene: Scene) -> None:
 
 
 async def test_download_that_missed_its_slice_does_not_wait_for_it(scene: Scene) -> None:
-    *_, late = (scene.start(f"w{number}") for number in range(PLACES + 1))
+    *_, late = (scene.start(f"w{number}") for number in range(SLOTS + 1))
     scene.wait(2 * TURN_S)
     await asyncio.wait_for(late.wait(3600), 60)
     assert scene.queue.request(late)

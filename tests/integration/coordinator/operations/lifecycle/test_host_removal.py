@@ -19,7 +19,7 @@ from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.authorization import CALLER, Caller
 from kubefort_coordinator.api.fleet import Fleet
-from kubefort_coordinator.api.metering import CONNECTION
+from kubefort_coordinator.api.transport.metering import CONNECTION
 
 from tests.support.coordinator.running import ENTRIES, Running, arguments, events
 

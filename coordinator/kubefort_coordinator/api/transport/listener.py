@@ -3,7 +3,7 @@
 gRPC can limit only the total of its connections, which lets one client lock out all others, and only the size of
 each message, not their sum. So gRPC listens on a private Unix socket, and this listener relays to it.
 
-    silent ──a first byte──▶ waiting ──a free place──▶ outsider ──a call with a valid certificate──▶ member
+    silent ──a first byte──▶ waiting ──a free slot──▶ unauthenticated ──a valid certificate──▶ authenticated
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from kubefort.system import log
 
-from kubefort_coordinator.api.connection import Account, Connection
-from kubefort_coordinator.api.limits import BURST_S, Limits, Quota
+from kubefort_coordinator.api.transport.connection import Account, Connection
+from kubefort_coordinator.api.transport.limits import BURST_S, Limits, Quota
 from kubefort_coordinator.util.sampled_log import SampledLog
 
 _ACCEPTS = 32
@@ -39,9 +39,9 @@ class Listener:
         self._waiting_count = 0
         self._ahead: dict[str, None] = {}  # the waiting addresses that are not a worker's
         self._admitting = False
-        self._outsiders: dict[str, Account] = {}
-        self._members: dict[str, Account] = {}
-        self._places = 0
+        self._unauthenticated: dict[str, Account] = {}
+        self._authenticated: dict[str, Account] = {}
+        self._slots = 0
 
     def start(self) -> None:
         if self._socket.fileno() >= 0:
@@ -65,20 +65,20 @@ class Listener:
             connection.close()
 
     def connections_of(self, name: str) -> list[Connection]:
-        return list(self._members[name].connections) if name in self._members else []
+        return list(self._authenticated[name].connections) if name in self._authenticated else []
 
     def recognise(self, connection: Connection, name: str, key: str, quota: Quota) -> None:
-        """Charge an outsider's connection to the host or operator `name`. Closes it if that one has too many."""
-        account = self._members.get(name) or Account(name, quota)
-        full = quota is self.limits.host and len(self.connections) - self._places >= self.limits.members
+        """Charge a connection to the host or operator `name`. Closes it if that one has too many."""
+        account = self._authenticated.get(name) or Account(name, quota)
+        full = quota is self.limits.host and len(self.connections) - self._slots >= self.limits.host_connections
         if full or len(account.connections) >= quota.connections:
             self._drop(connection, f"{'the coordinator' if full else name} has too many connections")
             return
-        self._members[name] = account
+        self._authenticated[name] = account
         account.connections.append(connection)
-        place, connection.account, connection.key = connection.account, account, key
+        holder, connection.account, connection.key = connection.account, account, key
         connection.resume()
-        self._vacate(connection, place)
+        self._vacate(connection, holder)
 
     def _accept(self) -> None:
         for _ in range(_ACCEPTS):
@@ -92,7 +92,8 @@ class Listener:
                 self._loop.call_later(0.1, self.start)
                 break
             address = peer[0].removeprefix("::ffff:").partition("%")[0]
-            self._silent[client] = address, self._loop.call_later(self.limits.outsider_s, self._close_silent, client)
+            timer = self._loop.call_later(self.limits.authenticate_s, self._close_silent, client)
+            self._silent[client] = address, timer
             self._loop.add_reader(client.fileno(), self._enqueue, client, address)
             if len(self._silent) > self.limits.silent:
                 self._evict_silent()
@@ -154,35 +155,38 @@ class Listener:
             self._loop.call_soon(self._admit_one)
 
     def _admit_one(self) -> None:
-        """Give a free place to the waiting addresses in turn. If none is free, make one for an address without any.
+        """Give a free slot to the waiting addresses in turn. If none is free, make one for an address without any.
 
-        The first place of an operator or a control-plane host goes before those of workers.
+        The first slot of an operator or a control-plane host goes before those of workers.
         """
         self._admitting = False
-        if self._places < self.limits.outsiders:
-            most = self.limits.outsider.connections
-            ahead = (each for each in self._ahead if each not in self._outsiders)
-            in_turn = (each for each in self._waiting if self._places_of(each) < most)
+        if self._slots < self.limits.slots:
+            most = self.limits.unauthenticated.connections
+            ahead = (each for each in self._ahead if each not in self._unauthenticated)
+            in_turn = (each for each in self._waiting if self._slots_of(each) < most)
             if (address := next(ahead, None) or next(in_turn, None)) is not None:
                 self._open(address)
                 self._admit()
             return
-        newcomer = next((each for each in self._waiting if each not in self._outsiders), None)
-        if newcomer is not None and len(self._outsiders) < self._places:
-            busiest = max(self._outsiders.values(), key=lambda each: len(each.connections))
+        newcomer = next((each for each in self._waiting if each not in self._unauthenticated), None)
+        if newcomer is not None and len(self._unauthenticated) < self._slots:
+            busiest = max(self._unauthenticated.values(), key=lambda each: len(each.connections))
             if len(busiest.connections) > 1:
                 oldest = busiest.connections[0]
-                self._drop(oldest, "another address needs the place")
+                self._drop(oldest, "another address needs the slot")
                 self._vacate(oldest, busiest, refill=False)
                 self._open(newcomer)
                 self._admit()
 
-    def _places_of(self, address: str) -> int:
-        return len(self._outsiders[address].connections) if address in self._outsiders else 0
+    def _slots_of(self, address: str) -> int:
+        return len(self._unauthenticated[address].connections) if address in self._unauthenticated else 0
+
+    def _account_of(self, address: str) -> Account:
+        return self._unauthenticated.get(address) or Account(address, self.limits.unauthenticated)
 
     def _open(self, address: str) -> None:
         client = self._dequeue(address, newest=True)  # the client of an old one has probably given up
-        account = self._outsiders.get(address) or Account(address, self.limits.outsider)
+        account = self._account_of(address)
         try:
             connection = Connection(client, address, account, self._changed)
         except OSError as error:
@@ -194,25 +198,25 @@ class Listener:
         self._loop.call_later(self.limits.crowded_s, self._expire, connection.name)
         connection.start(self._path)
 
-    def _occupy(self, connection: Connection, place: Account) -> None:
-        self._outsiders[place.name] = place
-        place.connections.append(connection)
-        self._places += 1
+    def _occupy(self, connection: Connection, holder: Account) -> None:
+        self._unauthenticated[holder.name] = holder
+        holder.connections.append(connection)
+        self._slots += 1
 
-    def _vacate(self, connection: Connection, place: Account, refill: bool = True) -> None:
-        if connection in place.connections:
-            place.connections.remove(connection)
-            self._places -= 1
-            if not place.connections:
-                del self._outsiders[place.name]
+    def _vacate(self, connection: Connection, holder: Account, refill: bool = True) -> None:
+        if connection in holder.connections:
+            holder.connections.remove(connection)
+            self._slots -= 1
+            if not holder.connections:
+                del self._unauthenticated[holder.name]
             if refill:
                 self._admit()
 
     def _expire(self, name: str) -> None:
         connection = self.connections.get(name)
-        if connection is None or connection.member:
+        if connection is None or connection.authenticated:
             return
-        allowed = self.limits.crowded_s if connection.address in self._waiting else self.limits.outsider_s
+        allowed = self.limits.crowded_s if connection.address in self._waiting else self.limits.authenticate_s
         if self._loop.time() - connection.opened < (self.limits.answer_s if connection.answering else allowed):
             self._loop.call_later(self.limits.turn_s, self._expire, name)
         else:
@@ -222,28 +226,28 @@ class Listener:
         account = connection.account
         if connection.closed:
             self._closed(connection)
-        elif connection.member and sum(each.buffered for each in account.connections) > account.quota.buffered:
+        elif connection.authenticated and sum(each.buffered for each in account.connections) > account.quota.buffered:
             largest = max(account.connections, key=lambda each: each.buffered)
             self._drop(largest, f"{account.name} has more than {account.quota.buffered} bytes of unfinished messages")
 
     def _closed(self, connection: Connection) -> None:
-        """Forget a connection. A short one takes up a place for `turn_s`, unless it was an operator's."""
+        """Forget a connection. A short one takes up a slot for `turn_s`, unless it was an operator's."""
         del self.connections[connection.name]
-        place, left = connection.account, connection.opened + self.limits.turn_s - self._loop.time()
-        if connection.member:
+        holder, left = connection.account, connection.opened + self.limits.turn_s - self._loop.time()
+        if connection.authenticated:
             account = connection.account
             account.connections.remove(connection)
             self._loop.call_later(account.budget.delay() + BURST_S, self._forget, account)
             if left <= 0 or account.quota is self.limits.operator:
                 return
-            place = self._outsiders.get(connection.address) or Account(connection.address, self.limits.outsider)
-            self._occupy(connection, place)
-        self._loop.call_later(max(left, 0), self._vacate, connection, place)
+            holder = self._account_of(connection.address)
+            self._occupy(connection, holder)
+        self._loop.call_later(max(left, 0), self._vacate, connection, holder)
 
     def _forget(self, account: Account) -> None:
         """Drop an unused account. It outlives its connections, so that reconnecting does not clear a debt."""
-        if not account.connections and not account.budget.delay() and self._members.get(account.name) is account:
-            del self._members[account.name]
+        if not account.connections and not account.budget.delay() and self._authenticated.get(account.name) is account:
+            del self._authenticated[account.name]
 
     def _drop(self, connection: Connection, reason: str) -> None:
         if not connection.closed:

@@ -20,8 +20,8 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.pki import identity
 
 from kubefort_coordinator.api.authorization import Caller, check_key, identify, status_of
-from kubefort_coordinator.api.connection import Connection
-from kubefort_coordinator.api.limits import (
+from kubefort_coordinator.api.transport.connection import Connection
+from kubefort_coordinator.api.transport.limits import (
     CALL_COST,
     CALL_S,
     CHECK_S,
@@ -29,7 +29,7 @@ from kubefort_coordinator.api.limits import (
     VIEWER_BURST_S,
     Quota,
 )
-from kubefort_coordinator.api.listener import Listener
+from kubefort_coordinator.api.transport.listener import Listener
 from kubefort_coordinator.state.records import Records
 from kubefort_coordinator.util.budget import Budget
 
@@ -78,7 +78,7 @@ class _Requests:
         if self._kept is None:
             self._kept = len(data)
             connection.answering += 1
-        elif connection.member:
+        elif connection.authenticated:
             # With one call, nothing else is in memory, so the bytes of pings and frame headers are written off too.
             left = max(0, connection.buffered - len(data) - _FRAMING)
             connection.buffered = self._kept if connection.calls == 1 else left
@@ -93,7 +93,7 @@ class _Requests:
     def finish(self) -> None:
         connection = self._connection
         connection.answering -= self._kept is not None
-        if connection.member:
+        if connection.authenticated:
             connection.buffered = max(0, connection.buffered - (self._kept or 0)) if connection.calls else 0
 
 
@@ -135,7 +135,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         connection = listener.connections.get(urllib.parse.unquote(context.peer().partition(":")[2]))
         if connection is not None and method == _CONNECT:
             self._check_stream(listener, connection, context)
-        if connection is not None and not connection.member:
+        if connection is not None and not connection.authenticated:
             self._recognise(listener, connection, context)
         if connection is None or connection.closed:
             raise Unavailable("the connection is closed", "try again")
@@ -160,7 +160,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
         for pem in context.auth_context().get("x509_pem_cert", ()):
             caller = identify(pem.decode(), connection.address)
             if not self._is_valid(caller):
-                return  # the holder of a revoked key stays an outsider
+                return  # the holder of a revoked key stays unauthenticated
             is_operator = caller.organization == identity.OPERATORS
             account = f"{'operator' if is_operator else 'host'}/{caller.name}"
             for other in listener.connections_of(account):

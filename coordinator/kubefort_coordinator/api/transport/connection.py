@@ -8,7 +8,7 @@ import secrets
 import socket
 from collections.abc import Callable
 
-from kubefort_coordinator.api.limits import BURST_S, KIB, READ_COST, Quota
+from kubefort_coordinator.api.transport.limits import BURST_S, KIB, READ_COST, Quota
 from kubefort_coordinator.util.budget import Budget
 
 _TCP_NOTSENT_LOWAT = 25
@@ -28,7 +28,7 @@ _TCP_OPTIONS = (
 
 
 class Account:
-    """What one host or operator, or the outsiders at one address, are using."""
+    """What one host or operator, or the unauthenticated clients at one address, are using."""
 
     def __init__(self, name: str, quota: Quota) -> None:
         self.name, self.quota = name, quota
@@ -72,7 +72,7 @@ class Connection:
         self._heard: Callable[[], None] | None = None
 
     @property
-    def member(self) -> bool:
+    def authenticated(self) -> bool:
         return bool(self.key)
 
     def start(self, path: str) -> None:
@@ -136,7 +136,7 @@ class Connection:
         self._copy(self._server, self._client, _OUTBOUND)
 
     def _from_client(self) -> None:
-        if not self.member and self.buffered >= self.account.quota.buffered:
+        if not self.authenticated and self.buffered >= self.account.quota.buffered:
             self._loop.remove_reader(self._client.fileno())  # until its first call shows who it is
         elif delay := self.account.budget.delay():
             self._loop.remove_reader(self._client.fileno())

@@ -21,13 +21,13 @@ CALL_S, CHECK_S = 0.002, 0.02
 
 @dataclass(frozen=True)
 class Quota:
-    """The limits of one host or operator, or of the outsiders at one address.
+    """The limits of one host or operator, or of the unauthenticated clients at one address.
 
     Attributes:
         connections: Open connections.
         calls: Running calls, over all connections.
         downloads: Artifacts that are sent at once. Further downloads wait.
-        buffered: Bytes that were received and not yet handled. For an outsider, all that one connection may send.
+        buffered: Bytes that were received and not yet handled. If unauthenticated, all that a connection may send.
         rate: Bytes per second that the coordinator reads.
     """
 
@@ -40,31 +40,31 @@ class Quota:
 
 @dataclass(frozen=True)
 class Limits:
-    """The limits of one port. A connection is an outsider's until it makes a call with a valid client certificate.
+    """The limits of one port. A connection is unauthenticated until it makes a call with a valid certificate.
 
     Attributes:
-        outsiders: Outsiders' connections from all addresses.
-        waiting: Connections that wait for one of those places. Each uses only a file descriptor.
-        silent: Connections that have not sent a byte. They do not wait for a place yet.
-        members: Connections of all hosts.
-        turn_s: Least time for which a connection takes up its place. It bounds the rate of TLS handshakes.
-        outsider_s: Time to finish the TLS handshake and make a call.
+        slots: Unauthenticated connections from all addresses.
+        waiting: Connections that wait for one of those slots. Each uses only a file descriptor.
+        silent: Connections that have not sent a byte. They do not wait for a slot yet.
+        host_connections: Connections of all hosts.
+        turn_s: Least time for which a connection takes up its slot. It bounds the rate of TLS handshakes.
+        authenticate_s: Time to finish the TLS handshake and make a call.
         crowded_s: The same, while other connections from the same address wait.
-        answer_s: Age up to which an outsider's connection stays open while the coordinator works on its request.
+        answer_s: Age up to which an unauthenticated connection stays open while its request is being handled.
         request_s: Time to send the first message of a call.
         viewer_share: The share of the coordinator's time for one viewer's calls, and again for its health checks.
     """
 
-    outsider: Quota = Quota(connections=8, calls=32, downloads=1, buffered=96 * KIB, rate=512 * KIB)
+    unauthenticated: Quota = Quota(connections=8, calls=32, downloads=1, buffered=96 * KIB, rate=512 * KIB)
     host: Quota = Quota(connections=8, calls=48, downloads=4, buffered=4 * MIB, rate=4 * MIB)
     operator: Quota = Quota(connections=128, calls=512, downloads=4, buffered=40 * MIB, rate=math.inf)
     viewer: Quota = Quota(connections=32, calls=64, downloads=1, buffered=MIB, rate=MIB)
-    outsiders: int = 64
+    slots: int = 64
     waiting: int = 512
     silent: int = 256
-    members: int = 16_000
+    host_connections: int = 16_000
     turn_s: float = 0.25
-    outsider_s: float = 10.0
+    authenticate_s: float = 10.0
     crowded_s: float = 2.0
     answer_s: float = 60.0
     request_s: float = 60.0
