@@ -46,7 +46,7 @@ async def test_etcd_is_reinitialised_only_if_its_wal_has_no_entries(tmp_path: Pa
     host = Host(root=tmp_path / "root")
     for directory in ("proc", "var/lib/etcd"):
         host.path(directory).mkdir(parents=True)
-    for name in ("self", "uptime"):
+    for name in ("self", "stat", "uptime"):
         host.path(f"/proc/{name}").symlink_to(f"/proc/{name}")
     member, data = Member(host, tmp_path / "log"), EtcdData()
     process = member.start()

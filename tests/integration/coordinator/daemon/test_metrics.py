@@ -173,7 +173,7 @@ async def test_idle_and_malformed_clients_do_not_lock_out_a_scrape(served: Serve
             writer.transport.abort()
         assert (await served.get(served.world.operator)).status_code == 200
         handlers = [each for each in asyncio.all_tasks() if "Endpoint._handle" in repr(each.get_coro())]
-        assert 0 < len(handlers) <= endpoint.LIMITS.outsiders
+        assert 0 < len(handlers) <= endpoint.LIMITS.slots
 
 
 async def test_taken_port_is_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
