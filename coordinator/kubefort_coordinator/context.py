@@ -28,6 +28,7 @@ from kubefort_coordinator.artifacts.downloads import DownloadQueue
 from kubefort_coordinator.artifacts.packages import Packages
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.clients.kubernetes.http import Connections
 from kubefort_coordinator.desired.credentials import Credentials
 from kubefort_coordinator.desired.fencing import Fencing
 from kubefort_coordinator.desired.hosts import HostQueries
@@ -90,7 +91,7 @@ class Coordinator:
         self.routes = RouteFeed(self.records, PodRoutes(self.records))
         self.fencing = Fencing(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
-        self._responded: dict[tuple[str, ...], int] = {}
+        self._api_connections = Connections()
         self.node_sample = NodeSample()
         self.services = ServiceProgress()
         self.pacing = Pacing(self.records)
@@ -115,7 +116,7 @@ class Coordinator:
         chosen = [self.records.require_host(name) for name in hosts] or self.hosts.control_planes()
         servers = [f"https://{host_port(host.address)}" for host in chosen]
         tls = self.credentials.client_tls("kubernetes", "system:masters")
-        return KubernetesClient(servers, *tls, responded=self._responded)
+        return KubernetesClient(servers, *tls, connections=self._api_connections)
 
     def etcd(self, *hosts: HostRecord) -> EtcdClient:
         """Return a client for the external etcd if there is one, else for the members on `hosts` (default: all)."""

@@ -50,11 +50,11 @@ class Unexplained(Unavailable):
 
 
 class KubernetesClient:
-    """A client for the first of `servers` ("https://host:6443") that responds. It keeps no connections open.
+    """A client for the first of `servers` ("https://host:6443") that responds.
 
     Every method raises Unavailable if no server gives a valid response, and ApiError if one rejects the request.
     `timeout` is in seconds per request and server. The certificates and the key are PEM. Clients that share
-    `responded` start with the server that last responded to any of them, so that a dead one delays only one request.
+    `connections` start with the server that last responded to any of them, so that a dead one delays only one request.
     """
 
     def __init__(
@@ -64,12 +64,12 @@ class KubernetesClient:
         certificate_pem: bytes,
         key_pem: bytes,
         timeout: float = 10.0,
-        responded: dict[tuple[str, ...], int] | None = None,
+        connections: http.Connections | None = None,
     ) -> None:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
-        self._responded = {} if responded is None else responded
+        self._connections = connections or http.Connections()
         self._kinds = dict(KNOWN)
 
     @property
@@ -82,7 +82,7 @@ class KubernetesClient:
     ) -> Object:
         """Send a request to each server until one responds, and return the JSON response. `body` is encoded as JSON.
 
-        If a response is lost, the request is sent to the next server, so every request must be idempotent.
+        If a response is lost, the request is sent again, so every request must be idempotent.
         """
         return await self._send(
             _document, method, path, b"" if body is None else json.dumps(body).encode(), content_type
@@ -103,13 +103,13 @@ class KubernetesClient:
             server = self.servers[index]
             try:
                 response = await http.request(
-                    self._context, server, method, path, body, content_type, self.timeout, accept
+                    self._context, server, method, path, body, content_type, self.timeout, accept, self._connections
                 )
                 found = read(server, response)
             except Unavailable as error:
                 failure = failure if isinstance(failure, (Unexplained, TimedOut)) else error
                 continue
-            self._responded[self.servers] = index
+            self._connections.responded[self.servers] = index
             return found
         raise failure
 
@@ -315,7 +315,7 @@ class KubernetesClient:
         return await self.delete("Node", name)
 
     def _order(self) -> Sequence[int]:
-        count, last = len(self.servers), self._responded.get(self.servers, 0)
+        count, last = len(self.servers), self._connections.responded.get(self.servers, 0)
         return [(last + step) % count for step in range(count)]
 
     async def _path_of(self, wanted: Object) -> str:

@@ -1,11 +1,13 @@
 """Send one HTTPS request to one API server with httpx, with a deadline and a limit on the size of the response.
 
-Each request has its own connection, so callers have nothing to close and never reuse a connection to a dead server.
-This module does not retry or follow redirects, and it ignores proxies, CAs and credentials in the environment.
+Connections are reused, and callers have nothing to close. A request that fails on a reused connection is sent once more
+on a new one. Connections go to a host's own address, never to the virtual IP, and an API server that shuts down closes
+the idle ones itself. This module follows no redirects, and ignores proxies, CAs and credentials in the environment.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -21,12 +23,16 @@ from kubefort.errors import TimedOut, Unavailable, describe
 from kubefort.system import syscalls, tls
 from kubefort.system.retry import within
 
+from kubefort_coordinator.util import background
+
 # httpx imports its own command line tool if click and rich are installed. That would cost 5 MB of memory.
 sys.modules.setdefault("httpx._main", None)  # type: ignore[arg-type]
 import httpx  # noqa: E402
 
 logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at level INFO.
 
+IDLE_S = 30.0
+"""Well below the 90 seconds after which the API server closes an idle connection."""
 MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 MAX_LINE_BYTES = 16 * 1024 * 1024
 # A watch is silent most of the time. These options notice within 8 s that its server has lost power.
@@ -37,12 +43,9 @@ _KEEPALIVE = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
 )
 # No compression: a small compressed body could expand far beyond MAX_RESPONSE_BYTES.
-_HEADERS = {
-    "Accept": "application/json",
-    "Accept-Encoding": "identity",
-    "Connection": "close",
-    "User-Agent": "kubefort-coordinator",
-}
+_HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "kubefort-coordinator"}
+
+_Peer = tuple[ssl.SSLContext, str]
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,40 @@ def client_context(ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl
     return context
 
 
+class Connections:
+    """The idle connections of a coordinator's clients. Each closes by itself after IDLE_S seconds.
+
+    A connection belongs to one TLS context, so new credentials or a new CA never use an old one.
+
+    Attributes:
+        responded: For each list of servers, the position of the one that responded last.
+    """
+
+    def __init__(self) -> None:
+        self.responded: dict[tuple[str, ...], int] = {}
+        # One httpx client for each connection: its own pool closes an idle connection only at the next request.
+        self._idle: dict[_Peer, dict[httpx.AsyncClient, asyncio.TimerHandle]] = {}
+
+    def take(self, peer: _Peer) -> httpx.AsyncClient | None:
+        """Remove and return the connection that was used last, if any."""
+        client = next(reversed(self._idle.get(peer, {})), None)
+        if client is not None:
+            self._remove(peer, client)
+        return client
+
+    def keep(self, peer: _Peer, client: httpx.AsyncClient) -> None:
+        def expire() -> None:
+            self._remove(peer, client)
+            background.start(client.aclose())
+
+        self._idle.setdefault(peer, {})[client] = asyncio.get_running_loop().call_later(IDLE_S, expire)
+
+    def _remove(self, peer: _Peer, client: httpx.AsyncClient) -> None:
+        self._idle[peer].pop(client).cancel()
+        if not self._idle[peer]:
+            del self._idle[peer]
+
+
 async def request(
     context: ssl.SSLContext,
     server: str,
@@ -80,37 +117,38 @@ async def request(
     content_type: str = "application/json",
     timeout: float = 10.0,
     accept: str = "application/json",
+    connections: Connections | None = None,
 ) -> Response:
     """Send one request to `server` ("https://host:port") and read the whole response, whatever its status code.
 
     `path` is percent-encoded and includes the query. `timeout` is the deadline in seconds for the whole exchange.
     Raises Unavailable if no complete response arrives; the server may have applied the request anyway.
     """
+    pool, peer = connections or Connections(), (context, server)
+    headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
+
+    async def send(client: httpx.AsyncClient) -> Response:
+        async with _open(client, server, method, path, body, headers) as response:
+            chunks: list[bytes] = []
+            async for chunk in response.aiter_raw():
+                if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
+                    raise Unavailable(f"the response from {server} exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
+                chunks.append(chunk)
+        pool.keep(peer, client)
+        return Response(response.status_code, b"".join(chunks))
+
+    async def exchange() -> Response:
+        if (kept := pool.take(peer)) is not None:
+            with contextlib.suppress(httpx.HTTPError, OSError):  # the server may have restarted since
+                return await send(kept)
+        return await send(_client(context))
+
     try:
-        return await within(timeout, _send(context, server, method, path, body, content_type, timeout, accept))
-    except (TimeoutError, httpx.TimeoutException) as error:
+        return await within(timeout, exchange())
+    except TimeoutError as error:
         raise TimedOut(f"request to {server} timed out after {timeout:g} s") from error
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:  # httpx does not wrap every ssl.SSLError.
         raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
-
-
-async def _send(
-    context: ssl.SSLContext,
-    server: str,
-    method: str,
-    path: str,
-    body: bytes,
-    content_type: str,
-    timeout: float,
-    accept: str,
-) -> Response:
-    async with _open(context, server, method, path, body, content_type, timeout, accept) as response:
-        chunks: list[bytes] = []
-        async for chunk in response.aiter_raw():
-            if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
-                raise Unavailable(f"the response from {server} exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
-            chunks.append(chunk)
-        return Response(response.status_code, b"".join(chunks))
 
 
 async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float) -> AsyncGenerator[bytes, None]:
@@ -119,7 +157,7 @@ async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float)
     `timeout` applies only to connecting; the caller limits the duration.
     """
     try:
-        async with _open(context, server, "GET", path, b"", "", httpx.Timeout(timeout, read=None)) as response:
+        async with _client(context, timeout) as client, _open(client, server, "GET", path, b"", {}) as response:
             if response.status_code != 200:
                 raise Unavailable(f"{server} returned HTTP {response.status_code}")
             connection = response.extensions["network_stream"].get_extra_info("socket")
@@ -136,31 +174,29 @@ async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float)
         raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
 
 
+def _client(context: ssl.SSLContext, connect_timeout: float | None = None) -> httpx.AsyncClient:
+    timeout, limits = httpx.Timeout(connect_timeout, read=None), httpx.Limits(keepalive_expiry=None)
+    return httpx.AsyncClient(verify=context, trust_env=False, timeout=timeout, limits=limits, headers=_HEADERS)
+
+
 @contextlib.asynccontextmanager
 async def _open(
-    context: ssl.SSLContext,
-    server: str,
-    method: str,
-    path: str,
-    body: bytes,
-    content_type: str,
-    timeout: float | httpx.Timeout,
-    accept: str = "application/json",
+    client: httpx.AsyncClient, server: str, method: str, path: str, body: bytes, headers: dict[str, str]
 ) -> AsyncIterator[httpx.Response]:
+    """Send a request and yield its response. Close the client unless the block ends normally."""
     async with contextlib.AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(client.aclose)
 
         async def trace(event: str, info: dict[str, Any]) -> None:
             # httpx leaves the socket open if the request is cancelled during the TLS handshake.
             if event == "connection.connect_tcp.complete":
                 cleanup.push_async_callback(info["return_value"].aclose)
 
-        client = httpx.AsyncClient(verify=context, trust_env=False, timeout=timeout, headers=_HEADERS)
-        await cleanup.enter_async_context(client)
-        headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
         # "target" sends the path verbatim. httpx would resolve an object named ".." to the namespace that contains it.
         extensions = {"target": path.encode(), "trace": trace}
         async with client.stream(method, server, content=body, headers=headers, extensions=extensions) as response:
             yield response
+        cleanup.pop_all()
 
 
 def _describe(error: BaseException) -> str:

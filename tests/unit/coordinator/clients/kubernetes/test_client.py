@@ -203,6 +203,68 @@ async def test_a_request_is_sent_once_with_its_path_unchanged(raw: bytes, tmp_pa
     assert seen == ["DELETE /api/v1/namespaces/shop/pods/.. HTTP/1.1"]
 
 
+class KeepAlive:
+    """A server that keeps connections open, and answers each request with the number of its connection.
+
+    Attributes:
+        forgotten: Connections that it drops at their next request, as a host does that has restarted.
+    """
+
+    def __init__(self) -> None:
+        self.ca, self.connections = CertificateAuthority(), http.Connections()
+        self.user, self.url = self.ca.issue("client"), ""
+        self.writers: list[asyncio.StreamWriter] = []
+        self.forgotten: set[int] = set()
+        self.closed = asyncio.Event()
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.writers.append(writer)
+        number = len(self.writers)
+        with contextlib.suppress(asyncio.IncompleteReadError, OSError):
+            while await reader.readuntil(b"\r\n\r\n") and number not in self.forgotten:
+                writer.write(json_response(200, {"connection": number}))
+        writer.transport.abort()
+        self.closed.set()
+
+    async def ask(self) -> int:
+        pems = self.ca.certificate, self.user.certificate, self.user.key
+        client = KubernetesClient([self.url], *pems, connections=self.connections)
+        return int((await client.request("POST", "/"))["connection"])
+
+
+@pytest.fixture
+async def keep_alive(tmp_path: Path) -> AsyncIterator[KeepAlive]:
+    server, context = KeepAlive(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*server.ca.issue("server").write(tmp_path, "server"))
+    with contextlib.closing(await asyncio.start_server(server.serve, "127.0.0.1", 0, ssl=context)) as listener:
+        server.url = f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+        yield server
+    for each in server.writers:
+        each.transport.abort()
+
+
+async def test_clients_share_a_connection_until_the_credentials_change(keep_alive: KeepAlive) -> None:
+    assert [await keep_alive.ask() for _ in range(3)] == [1, 1, 1]
+    assert sorted(await asyncio.gather(keep_alive.ask(), keep_alive.ask())) == [1, 2]
+    keep_alive.user = keep_alive.ca.issue("renewed")
+    assert await keep_alive.ask() == 3
+
+
+async def test_a_connection_that_the_server_closed_or_forgot_fails_no_request(keep_alive: KeepAlive) -> None:
+    assert await keep_alive.ask() == 1
+    keep_alive.writers[0].close()
+    assert await keep_alive.ask() == 2
+    keep_alive.forgotten.add(2)
+    assert await keep_alive.ask() == 3
+
+
+async def test_an_idle_connection_is_closed(keep_alive: KeepAlive, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "IDLE_S", 0.0)
+    await keep_alive.ask()
+    await within(20, keep_alive.closed.wait())
+    assert await keep_alive.ask() == 2
+
+
 def test_importing_the_client_does_not_load_the_httpx_command_line_tool() -> None:
     code = f"import sys, {http.__name__}; print(sorted({{'httpx', 'rich.console', 'pygments'}} & set(sys.modules)))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "['httpx']"
