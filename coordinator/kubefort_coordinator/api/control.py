@@ -32,7 +32,7 @@ from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import PLANNERS
 from kubefort_coordinator.pki.tokens import LIFETIME_S
-from kubefort_coordinator.util import memory
+from kubefort_coordinator.util import memory, off_loop
 
 LIVENESS_TIMEOUT_S = 20.0
 """Seconds that an agent has to acknowledge a pause. It finishes its current step first."""
@@ -51,7 +51,9 @@ class Control(OperatorCalls):
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
         await kind.precheck(self._coordinator)
         operator = f"operator/{CALLER.get().name}"
-        state = self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
+        state = await off_loop.run(
+            lambda: self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
+        )
         if request.dry_run:
             found = await kind.live_warnings(arguments, self._coordinator)
             state = msgspec.structs.replace(state, warnings=(*state.warnings, *found))
@@ -69,7 +71,9 @@ class Control(OperatorCalls):
             plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)
         else:
             operator = f"operator/{CALLER.get().name}"
-            plan = planner.start(chosen, arguments, self._runner, self._coordinator, requested_by=operator)
+            plan = await off_loop.run(
+                lambda: planner.start(chosen, arguments, self._runner, self._coordinator, operator)
+            )
         plan = msgspec.structs.replace(plan, warnings=(*plan.warnings, *found))
         return wire.StartPlanResponse(plan=document.encode(plan))
 

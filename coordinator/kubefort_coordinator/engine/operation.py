@@ -32,7 +32,7 @@ class OperationType:
         precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
         resolve: Returns the arguments to journal, with the hosts and their order filled in. Changes nothing.
         satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
-        check: Raises if the operation must not start. Changes nothing.
+        check: Raises if the operation must not start. Changes nothing. For slow work, see util.off_loop.
         begin: Updates the coordinator state in the transaction that starts the operation.
         resumed_by_request: Returns whether an identical request resumes a stopped operation, or starts a new one.
         rechecks: The names of the phases that run again after a resume, although they were done.

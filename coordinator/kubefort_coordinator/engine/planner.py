@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -16,6 +17,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine import journal, queue
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.state.records import OperationRecord
+from kubefort_coordinator.util import off_loop
 
 
 @dataclass(frozen=True)
@@ -53,7 +55,7 @@ class Planner:
 
 async def preview(planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator) -> Plan:
     """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
-    steps = planner.plan(arguments, coordinator)
+    steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
     states: list[OperationState] = []
     differences = steps.differences
     for name, step in steps.operations:
@@ -68,7 +70,7 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
                 state = msgspec.structs.replace(state, phases=(*listed,), warnings=kind.warnings(resolved, coordinator))
             states.append(state)
         else:
-            first = runner.begin(name, step, dry_run=True)
+            first = await off_loop.run(partial(runner.begin, name, step, dry_run=True))
             warnings = (*first.warnings, *await kind.live_warnings(step, coordinator))
             states.append(msgspec.structs.replace(first, warnings=warnings))
         differences += await kind.details(step, coordinator)

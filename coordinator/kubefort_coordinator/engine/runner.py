@@ -23,7 +23,7 @@ from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.engine.progress import Progress
 from kubefort_coordinator.state.records import OperationRecord
-from kubefort_coordinator.util import memory
+from kubefort_coordinator.util import memory, off_loop
 
 LOG = log.get("operations")
 
@@ -296,7 +296,7 @@ class Runner:
             kind = self.kind(record.state.kind)
             if record.deferred or record.withdrawn:
                 await queue.wait_for_agents(self._coordinator)
-                self._start_deferred(kind, self._records.require_operation(id))
+                await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
                 record = self._records.require_operation(id)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:

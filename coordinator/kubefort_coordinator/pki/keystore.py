@@ -27,7 +27,7 @@ from kubefort.system import files
 from kubefort.system.paths import LOCAL_OPERATOR
 
 from kubefort_coordinator.state.records import FleetCARecord
-from kubefort_coordinator.util import encryption
+from kubefort_coordinator.util import encryption, off_loop
 
 SERVICE_KEY = "service-key-"
 """Followed by a version: the secret that authenticates the advertisements of Service addresses."""
@@ -116,7 +116,7 @@ class Pki:
     def ensure_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:
         """Create a version of a cluster key if it is missing. Earlier versions are kept; nothing is overwritten."""
         if key == "service-account":
-            self._make(_path_of("pki/sa.key", version), lambda: identity.new_key(algorithm))
+            self._make_key(_path_of("pki/sa.key", version), algorithm)
         elif key == "encryption":
             self._make(_path_of("encryption-config", version), lambda: _encryption_config([_encryption_key(version)]))
         else:
@@ -327,6 +327,10 @@ class Pki:
             files.make_directory(path.parent, 0o700)
             files.write(path, content(), 0o600)
 
+    def _make_key(self, name: str, algorithm: KeyAlgorithm) -> None:
+        """Create a private key if it is missing. An RSA key can take seconds."""
+        self._make(name, lambda: off_loop.result((name, algorithm), lambda: identity.new_key(algorithm)))
+
     def _read(self, name: str) -> bytes:
         path = self._directory / name
         try:
@@ -340,7 +344,7 @@ class Pki:
     def _make_ca(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> CertificateAuthority:
         """Create a CA if it is missing. A key left by a crash is reused; a certificate without its key is an error."""
         if not (self._directory / f"{stem}.crt").exists():
-            self._make(f"{stem}.key", lambda: identity.new_key(algorithm))
+            self._make_key(f"{stem}.key", algorithm)
             self._make(
                 f"{stem}.crt",
                 lambda: CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name).certificate,

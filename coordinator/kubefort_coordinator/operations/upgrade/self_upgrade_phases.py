@@ -35,7 +35,7 @@ class AddPackages(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         used = {version_of(coordinator, host.name) for host in coordinator.hosts.members()}
         if all(used):
-            coordinator.packages.prune({self.version, *used})
+            await asyncio.to_thread(coordinator.packages.prune, {self.version, *used})
         for directory in self.directories:
             keys = coordinator.records.require_cluster().cluster.trusted_keys
             await asyncio.to_thread(coordinator.packages.add, Path(directory), keys)
