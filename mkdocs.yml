@@ -54,6 +54,7 @@ nav:
       - tasks/remove-nodes.md
       - tasks/drain-and-pause.md
       - tasks/backups.md
+      - tasks/rollouts.md
       - tasks/upgrade.md
       - tasks/roll-back.md
       - tasks/upgrade-component.md

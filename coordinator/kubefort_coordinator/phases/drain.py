@@ -10,6 +10,7 @@ from kubefort.errors import Refused
 from kubefort.model.operation import DrainSettings
 
 from kubefort_coordinator.cluster import cordon as cordons
+from kubefort_coordinator.cluster import etcd_members
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 
@@ -75,3 +76,13 @@ class DrainNode(Phase):
             return Wait(wait, POLL_INTERVAL_S)
         await cordons.release(coordinator, self.host)
         return DONE
+
+
+async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+    """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or "" when done."""
+    await cordons.hold(coordinator, name)
+    wait = await cordons.evict_pods(coordinator, name, settings)
+    host = coordinator.records.require_host(name)
+    if not wait and host.etcd is not None:  # after the drain, which may take hours
+        wait = await etcd_members.prepare_stop(coordinator, host)
+    return wait

@@ -2,7 +2,7 @@
 
     baseline ─▶ for each control-plane host: gate, shift traffic, step ─▶ for each batch of workers: gate, step ─▶ gate
 
-An operation supplies the step, which returns the phases that change one batch of hosts:
+An operation provides the step, which returns the phases that change one batch of hosts:
 
     class RestartArguments(RolloutOptions, frozen=True):  # adds hosts, max_unavailable, groups, gate, ...
         component: str
@@ -22,6 +22,6 @@ the cluster is no worse than at the start. Planned maintenance passes `require_h
 """
 
 from kubefort_coordinator.phases.change import ended
-from kubefort_coordinator.rollout.plan import Batch, batches, check, phases, resolve, warnings
+from kubefort_coordinator.rollout.plan import GATE, Batch, batches, check, phases, resolve, warnings
 
-__all__ = ["Batch", "batches", "check", "ended", "phases", "resolve", "warnings"]
+__all__ = ["GATE", "Batch", "batches", "check", "ended", "phases", "resolve", "warnings"]

@@ -27,6 +27,8 @@ from kubefort_coordinator.util.text import format_names
 
 A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
+GATE = HealthGate.name
+"""The name of the gate's phase, for OperationType.rechecks."""
 
 SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP})
 """Components whose restart on a control-plane host interrupts the API clients of that host."""

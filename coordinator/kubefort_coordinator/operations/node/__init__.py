@@ -1,1 +1,1 @@
-"""Cordon, drain, label and taint nodes."""
+"""Cordon, drain, label, taint and reboot nodes."""

@@ -30,12 +30,12 @@ from kubefort_coordinator.operations.upgrade.cluster_phases import (
     CompleteUpgrade,
     DistributeArtifacts,
     SnapshotEtcd,
+    before_etcd,
     leave_upgrade,
     left_in_upgrade,
     plan_of,
 )
 from kubefort_coordinator.operations.upgrade.compatibility import check_compatibility, checks
-from kubefort_coordinator.operations.upgrade.etcd_phases import before_etcd
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes, has_switched
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
 from kubefort_coordinator.phases.hosts import PreflightMembers

@@ -15,19 +15,19 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
-from kubefort_coordinator.cluster import cordon, etcd_members, preflight, unchecked
+from kubefort_coordinator.cluster import cordon, preflight, unchecked
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import labelled_node_of, version_of
 from kubefort_coordinator.desired.version_overrides import etcd_revert_blocker, etcd_version
 from kubefort_coordinator.engine.phase import Outcome, Pause, Wait, Withdrawn, wait_for_all
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import require_usable
+from kubefort_coordinator.phases import drain
 from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
 
-POLL_INTERVAL_S = 0.5
 RETURN_TIMEOUT_S = 120.0
 """How long a worker that missed the first checks may be disconnected before its step pauses the upgrade."""
 
@@ -36,16 +36,6 @@ def has_switched(coordinator: Coordinator, name: str) -> bool:
     """Return whether the host has been instructed to run the upgrade's target version."""
     node_upgrade = coordinator.records.require_host(name).node_upgrade
     return node_upgrade is not None and node_upgrade.step == "node"
-
-
-async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or "" when done."""
-    await cordon.hold(coordinator, name)
-    wait = await cordon.evict_pods(coordinator, name, settings)
-    host = coordinator.records.require_host(name)
-    if not wait and host.etcd is not None:  # after the drain, which may take hours
-        wait = await etcd_members.prepare_stop(coordinator, host)
-    return wait
 
 
 async def label_node(coordinator: Coordinator, name: str, version: str) -> None:
@@ -79,7 +69,7 @@ class UpgradeNodes(ChangeHosts):
 
     @property
     def poll_interval_s(self) -> float:
-        return POLL_INTERVAL_S
+        return drain.POLL_INTERVAL_S
 
     @property
     def change_id(self) -> str:
@@ -119,7 +109,7 @@ class UpgradeNodes(ChangeHosts):
         return {"node_upgrade": NodeUpgradeState(self.version, "node")}
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
-        if wait := await drain_host(coordinator, host.name, self.settings):
+        if wait := await drain.drain_host(coordinator, host.name, self.settings):
             return wait
         coordinator.hosts.require_unpaused(host.name)
         return ""

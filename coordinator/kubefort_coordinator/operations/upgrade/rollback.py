@@ -2,29 +2,46 @@
 
 Kubernetes guarantees that the previous minor version can read what the next one stores (deprecation policy, rule 4b).
 etcd does so only until all its members run the next minor version.
+
+A rollback does not wait for a host to be healthy first, because the new version may be what broke it.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import ClassVar
 
 import msgspec
 from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import UpgradeArguments
+from kubefort.model.operation import DrainSettings, UpgradeArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import minor_of
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
+from kubefort_coordinator.cluster import cordon, etcd_members
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
 from kubefort_coordinator.desired.render import run_modes, version_of
 from kubefort_coordinator.desired.version_overrides import etcd_version
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.upgrade.cluster_phases import CommitVersion, CompleteUpgrade
-from kubefort_coordinator.operations.upgrade.rollback_phases import DistributePreviousArtifacts, RollBackNodes
+from kubefort_coordinator.operations.upgrade.cluster_phases import (
+    CommitVersion,
+    CompleteUpgrade,
+    DistributeArtifacts,
+    plan_of,
+)
+from kubefort_coordinator.operations.upgrade.node_phases import has_switched, label_node
+from kubefort_coordinator.phases.change import ChangeHosts
+from kubefort_coordinator.phases.drain import drain_host
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.state.records import HostRecord, UpgradeRecord
+from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.state.records.changes import HostChanges
+from kubefort_coordinator.util.text import format_names
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -131,3 +148,66 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     coordinator.publisher.update_cluster(upgrade=plan)
     for host in coordinator.hosts.members():
         coordinator.publisher.update_host(host.name, version=version_of(record, host))
+
+
+@dataclass(frozen=True)
+class DistributePreviousArtifacts(DistributeArtifacts):
+    """Download the previous version to hosts that removed it, and mark those hosts as being in the upgrade again."""
+
+    name: ClassVar[str] = "distribute-previous-artifacts"
+
+    @property
+    def title(self) -> str:
+        return f"Download the {self.version} binaries and images to the upgraded hosts"
+
+    def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
+        plan = plan_of(coordinator)
+        names: Iterable[str] = (*plan.control_planes, *(name for batch in plan.workers for name in batch))
+        hosts = [coordinator.records.require_host(name) for name in names]
+        return [host for host in hosts if host.node_upgrade is None or host.node_upgrade.done]
+
+    def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        if host.node_upgrade is not None:
+            return {}
+        return {"version": self.version, "node_upgrade": NodeUpgradeState(plan_of(coordinator).new, "node", done=True)}
+
+
+@dataclass(frozen=True)
+class RollBackNodes(ChangeHosts):
+    """Cordon, drain, roll back and release all `hosts` at once."""
+
+    version: str = ""
+    settings: DrainSettings = field(default_factory=DrainSettings)
+    name: ClassVar[str] = "roll-back-nodes"
+    deadline: ClassVar[float] = 86400.0
+    reverts: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        return f"Drain and roll back {format_names(self.hosts)} to {self.version}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        if not has_switched(coordinator, host.name):
+            return {}
+        return {"node_upgrade": NodeUpgradeState(plan_of(coordinator).new), "attempt": None}
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        if wait := await self._drain(coordinator, host.name):
+            return wait
+        coordinator.hosts.require_unpaused(host.name)
+        return ""
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.node(coordinator, name, self.version)
+
+    async def finish(self, coordinator: Coordinator, name: str) -> str:
+        await label_node(coordinator, name, self.version)
+        await cordon.release(coordinator, name)
+        return ""
+
+    async def _drain(self, coordinator: Coordinator, name: str) -> str:
+        """Drain the host, unless its own API server is down: its kubelet would not see the evictions."""
+        if not coordinator.publisher.spec(name).is_control_plane or (await coordinator.kubernetes(name).ready())[0]:
+            return await drain_host(coordinator, name, self.settings)
+        alone = len(coordinator.hosts.control_planes()) == 1
+        return "" if alone else await etcd_members.prepare_stop(coordinator, coordinator.records.require_host(name))

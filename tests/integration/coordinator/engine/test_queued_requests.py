@@ -21,7 +21,6 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.engine import queue
-from kubefort_coordinator.operations.upgrade import node_phases
 
 from tests.support.coordinator.crash_injection import Killed
 from tests.support.coordinator.fakes import bundle
@@ -110,7 +109,7 @@ class Cluster:
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     monkeypatch.setattr(host_health, "SETTLED_S", 0.0)
-    monkeypatch.setattr(node_phases, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr("kubefort_coordinator.phases.drain.POLL_INTERVAL_S", 0.02)
     (tmp_path / "cluster.yaml").write_bytes(APPLY.content)
     async with serving(tmp_path) as running:
         result = Cluster(running)

@@ -24,7 +24,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.operations.lifecycle import bootstrap
 from kubefort_coordinator.operations.upgrade import cluster as upgrade
 from kubefort_coordinator.operations.upgrade import component, self_upgrade
-from kubefort_coordinator.operations.upgrade.self_upgrade_phases import AddPackages
+from kubefort_coordinator.operations.upgrade.self_upgrade import AddPackages
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, NodeUpgradeState, Settings, UpgradeRecord
 from msgspec.structs import replace
 

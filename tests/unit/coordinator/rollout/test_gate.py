@@ -11,8 +11,8 @@ from kubefort.errors import Unavailable
 from kubefort.model.operation import GateSettings
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster.health import health_gates
-from kubefort_coordinator.engine.phase import DONE, Outcome, Pause, Wait
-from kubefort_coordinator.rollout.gate import HealthGate
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Pause, Wait
+from kubefort_coordinator.rollout.gate import HealthGate, RecordProblems
 from kubefort_coordinator.state.records import HealthBaseline
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
@@ -162,3 +162,28 @@ async def test_the_gate_after_a_control_plane_host_lists_all_nodes(fleet: Fleet,
     coordinator.node_sample.changing(plane.name)
     await health_gates.nodes(coordinator, HealthBaseline())
     assert api.listed == 1
+
+
+async def test_a_repair_passes_its_gates_while_the_api_is_down(fleet: Fleet, api: Api) -> None:
+    api.unreachable, api.unready = True, "connection refused"
+    recorded = await RecordProblems().run(fleet.coordinator)
+    assert isinstance(recorded, Done)
+    assert recorded.warnings.endswith("nodes, pods")
+    assert await HealthGate(settings=GateSettings(0.0), tolerant=True).run(fleet.coordinator) is DONE
+    assert waits(await HealthGate(settings=GateSettings(0.0)).run(fleet.coordinator)) == "connection refused"
+
+
+async def test_a_repair_tolerates_only_what_was_broken_at_its_start(fleet: Fleet, api: Api) -> None:
+    coordinator: Any = fleet.coordinator
+
+    async def gate() -> Outcome:
+        return await HealthGate(settings=GateSettings(0.0), tolerant=True).run(coordinator)
+
+    coordinator.publisher.update_host("w1", joined=True)  # the API server has no node for it
+    coordinator.etcd, api.unready = lambda *_: Etcd(sick=(3,)), "etcd failed"
+    assert await RecordProblems().run(coordinator) is DONE
+    assert await gate() is DONE
+    coordinator.etcd = lambda *_: Etcd(sick=(2, 3))
+    assert waits(await gate()) == "etcd on cp2 to be healthy"
+    coordinator.publisher.update_host("cp1", joined=True)
+    assert waits(await gate()) == "node cp1 to register"

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.operations.upgrade import node_phases
 
 from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.running import Running
@@ -19,7 +18,7 @@ from tests.support.coordinator.world import LONG, World
 async def running(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     """Start a coordinator and add the bundles of the old and the new version."""
     monkeypatch.setattr("kubefort_coordinator.cluster.health.host_health.SETTLED_S", 0.0)
-    monkeypatch.setattr(node_phases, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr("kubefort_coordinator.phases.drain.POLL_INTERVAL_S", 0.02)
     world, fakes = World(directory), Fakes()
     world.patch = fakes.install
     await world.start()

@@ -17,7 +17,7 @@ from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.cluster import make_plan
 from kubefort_coordinator.operations.upgrade.node_phases import UpgradeNodes
-from kubefort_coordinator.operations.upgrade.rollback_phases import RollBackNodes
+from kubefort_coordinator.operations.upgrade.rollback import RollBackNodes
 from kubefort_coordinator.rollout.gate import HealthGate
 from kubefort_coordinator.state.records import NodeUpgradeState, UpgradeRecord
 

@@ -16,7 +16,7 @@ from kubefort_coordinator.cluster import self_upgrade as self_upgrade_status
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE
 from kubefort_coordinator.operations.upgrade import self_upgrade
-from kubefort_coordinator.operations.upgrade.self_upgrade_phases import InstallPackages
+from kubefort_coordinator.operations.upgrade.self_upgrade import InstallPackages
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.support.signing import release

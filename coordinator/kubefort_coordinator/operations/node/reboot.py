@@ -1,4 +1,4 @@
-"""The phase that drains, updates, reboots and uncordons hosts.
+"""The reboot operation: a rolling package update and reboot. Each host goes through these steps:
 
     pending ─▶ updating ─▶ updated ─▶ rebooting ─▶ rebooted ─▶ done
        └── without --update ──┘ └─── no reboot is required ──┘
@@ -10,28 +10,134 @@ Repeating it after a resume therefore cannot reboot a host twice.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar
 
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.reboot import RebootArguments, drain_settings
+from kubefort.model.reboot import RebootArguments, drain_settings, suspends_schedule
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
 from msgspec.structs import replace
 
+from kubefort_coordinator import rollout
 from kubefort_coordinator.cluster import cordon, etcd_members
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
-from kubefort_coordinator.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
-from kubefort_coordinator.operations.upgrade import node_phases
-from kubefort_coordinator.state.records import RebootState
+from kubefort_coordinator.engine.operation import OperationType
+from kubefort_coordinator.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
+from kubefort_coordinator.phases import drain
+from kubefort_coordinator.state.records import OperationRecord, RebootState
 from kubefort_coordinator.util.text import first_lines, format_names
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
+
+
+def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    return rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [RebootNodes(hosts=batch, arguments=arguments)],
+        require_healthy=True,
+        done=lambda name: coordinator.records.require_host(name).reboot.step == "done",
+        uncordon=True,
+    )
+
+
+def resolve(arguments: RebootArguments, coordinator: Coordinator) -> RebootArguments:
+    """Choose the hosts and their order. Leave out those that are known not to require a requested reboot."""
+    coordinator.records.require_bootstrapped_cluster()
+    if arguments.all == bool(arguments.hosts):
+        raise InvalidInput("expected either host names or --all", "run `kfctl nodes` to list the hosts")
+    plan = rollout.resolve(arguments, coordinator)
+    skipped = {*plan.skipped}
+    hosts = [name for name in plan.hosts if name not in skipped]
+    if arguments.if_required and not arguments.update:
+        hosts = [name for name in hosts if _may_require_reboot(coordinator, name)]
+    return replace(plan, hosts=tuple(hosts), all=False)
+
+
+def _may_require_reboot(coordinator: Coordinator, name: str) -> bool:
+    session = coordinator.sessions.session(name)
+    return session.status is None or not session.connections or session.status.reboot_required != ()
+
+
+def check(arguments: RebootArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if a host cannot be rebooted now, and InvalidInput for invalid arguments."""
+    record = coordinator.records.require_cluster()
+    rollout.check(arguments, coordinator)
+    if record.upgrade is not None and not record.upgrade.done:
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
+
+
+def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[str]:
+    cluster, planes = coordinator.records.require_cluster().cluster, coordinator.hosts.control_planes()
+    hosts = [coordinator.records.require_host(name) for name in arguments.hosts]
+    if any(host.role == CONTROL_PLANE for host in hosts):
+        if len(planes) == 1:
+            yield f"{planes[0].name} is the only control-plane host: the API will be unavailable until it has booted"
+        elif len(planes) == 2 and not cluster.external_etcd:
+            yield "etcd has only two members and needs both: the API will be unavailable while either host reboots"
+        elif cluster.vip is None and cluster.load_balancer != "external":
+            yield f"the cluster has no virtual IP: {cluster.endpoint} will be unavailable while its host reboots"
+    if len(coordinator.hosts.members()) == 1:
+        yield "the cluster has only one node: its pods will not run until it is back"
+    own = [host.name for host in hosts if host.address == coordinator.records.settings().address]
+    if own and coordinator.store_kind == "sqlite":
+        yield f"{own[0]} runs the only coordinator: the rollout continues, and kfctl works again, when it has booted"
+    yield from rollout.warnings(arguments, coordinator)
+
+
+def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
+    """Return whether there is nothing to do. After a failure, a run without hosts lets the schedule continue."""
+    return not arguments.hosts and not suspends_schedule(each.state for each in coordinator.records.operations())
+
+
+def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
+    """Return whether repeating the command means "continue". Later, it must not skip the hosts that rebooted then."""
+    return stopped.state.status != "aborted" and coordinator.clock() - stopped.state.ended < 86400.0
+
+
+def begin(arguments: RebootArguments, coordinator: Coordinator) -> None:
+    coordinator.publisher.update_cluster(health_baseline=None)
+    for name in arguments.hosts:
+        before = coordinator.records.require_host(name).reboot
+        coordinator.publisher.update_host(name, reboot=RebootState(unresolved=before.unresolved, ended=before.ended))
+
+
+def ended(coordinator: Coordinator) -> None:
+    """Withdraw the requests, so that no host updates or reboots later. A resume drains the host and asks again."""
+    rollout.ended(coordinator)
+    for host in coordinator.hosts.members():
+        coordinator.timers.reset("reboot", host.name)
+        if host.reboot.request is not None:
+            coordinator.publisher.update_host(host.name, reboot=replace(host.reboot, request=None))
+
+
+def title(arguments: RebootArguments) -> str:
+    hosts = format_names(arguments.hosts) or "hosts"
+    return f"{'Update and reboot' if arguments.update else 'Reboot'} {hosts}{' if required' * arguments.if_required}"
+
+
+OPERATION_TYPE = OperationType(
+    name="reboot",
+    arguments=RebootArguments,
+    title=title,
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=resolve,
+    satisfied=satisfied,
+    check=check,
+    begin=begin,
+    rechecks=(rollout.GATE,),  # a resume repeats only the phases of a single host, and not those of a batch
+    resumed_by_request=resumed_by_request,
+    ended=ended,
+    warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),
+)
 
 
 class _Stuck(KubefortError):
@@ -62,7 +168,7 @@ class RebootNodes(BatchPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         step = partial(self._step, coordinator)
         try:
-            outcome = await wait_concurrently(self.hosts, step, self.finished, node_phases.POLL_INTERVAL_S)
+            outcome = await wait_concurrently(self.hosts, step, self.finished, drain.POLL_INTERVAL_S)
         except _Stuck as error:
             id = self.operation_id(coordinator)
             resume = f"then run `kfctl operation resume {id}`; no other host is rebooted until then"
@@ -163,10 +269,10 @@ class RebootNodes(BatchPhase):
         if not coordinator.sessions.session(name).connections:
             return self._limited(coordinator, name, f"the agent on {name} to connect")
         coordinator.timers.reset("reboot", name)
-        drain = self.arguments.drain
+        settings = self.arguments.drain
         if self.arguments.scheduled:  # read again, so that a resume follows a corrected cluster.yaml
-            drain = drain_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
-        wait = await node_phases.drain_host(coordinator, name, drain)
+            settings = drain_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
+        wait = await drain.drain_host(coordinator, name, settings)
         if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
             # The gate was passed before the drain and the update, which may have taken hours.
             wait = wait or host_health.other_control_plane_healthy(coordinator, name)
