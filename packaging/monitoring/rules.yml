@@ -2,6 +2,7 @@
 #
 # Only the leader reports on the cluster. The rules drop the label `instance`, look back over a window and keep firing
 # for a while, so that a failover or a restart of the coordinator neither repeats nor resolves an alert.
+# kubefort_problem is the judgement of `kfctl doctor`. A rule that uses it adds only how long the problem must last.
 groups:
   - name: kubefort
     interval: 30s
@@ -227,13 +228,12 @@ groups:
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortcertificateabouttoexpire
 
       - alert: KubefortFleetCAExpiring
-        expr: |
-          max by (job) (last_over_time(kubefort_fleet_ca_expiration_timestamp_seconds[5m])) - time() < 180 * 86400
+        expr: group by (job) (last_over_time(kubefort_problem{reason="FleetCAExpiring"}[5m]))
         for: 1h
         keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "The fleet CA expires in {{ $value | humanizeDuration }}."
+          summary: "The fleet CA expires within a year."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortfleetcaexpiring
 
       - alert: KubefortOperationFailed
@@ -256,7 +256,7 @@ groups:
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortoperationstuck
 
       - alert: KubefortVirtualIPNotHeld
-        expr: max by (job) (kubefort_cluster_vip_holders + kubefort_cluster_vip_unknown_hosts) == 0
+        expr: group by (job) (kubefort_problem{reason="VipNotHeld"})
         for: 2m
         keep_firing_for: 3m
         labels: {severity: critical}
@@ -265,12 +265,12 @@ groups:
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortvirtualipnotheld
 
       - alert: KubefortVirtualIPHeldTwice
-        expr: max by (job) (kubefort_cluster_vip_holders) > 1
+        expr: group by (job) (kubefort_problem{reason="VipHeldTwice"})
         for: 2m
         keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} hosts hold the virtual IP."
+          summary: "Several hosts hold the virtual IP."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortvirtualipheldtwice
 
       - alert: KubefortServiceAddressFault
@@ -292,10 +292,11 @@ groups:
           summary: "{{ $value }} Services get no address, because the pool is used up."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortserviceaddresspoolexhausted
 
+      # Snapshots are not judged while one is being saved, so these two rules look back further.
       - alert: KubefortSnapshotTooOld
         expr: |
-          time() - max by (job) (last_over_time(kubefort_etcd_snapshot_timestamp_seconds[5m]))
-          > 2 * (max by (job) (last_over_time(kubefort_etcd_snapshot_interval_seconds[5m])) > 0)
+          group by (job) (last_over_time(kubefort_problem{reason=~"SnapshotMissing|SnapshotTooOld"}[15m]))
+          and on (job) last_over_time(kubefort_etcd_snapshot_interval_seconds[5m]) > 0
         for: 1h
         keep_firing_for: 3m
         labels: {severity: warning}
@@ -305,17 +306,17 @@ groups:
 
       - alert: KubefortSnapshotNotUploaded
         expr: |
-          time() - max by (job) (last_over_time(kubefort_etcd_snapshot_uploaded_timestamp_seconds[5m]))
-          > 2 * (max by (job) (last_over_time(kubefort_etcd_snapshot_interval_seconds[5m])) > 0)
+          group by (job) (last_over_time(kubefort_problem{reason="SnapshotNotUploaded"}[15m]))
+          and on (job) last_over_time(kubefort_etcd_snapshot_interval_seconds[5m]) > 0
         for: 1h
         keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "There is no recent etcd snapshot in S3."
+          summary: "The newest etcd snapshot is not in S3."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortsnapshotnotuploaded
 
       - alert: KubefortBackupOutdated
-        expr: max by (job) (last_over_time(kubefort_backup_outdated[5m])) == 1
+        expr: group by (job) (last_over_time(kubefort_problem{reason=~"BackupMissing|BackupOutdated"}[5m]))
         for: 1d
         keep_firing_for: 3m
         labels: {severity: warning}

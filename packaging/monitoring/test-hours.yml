@@ -9,10 +9,7 @@ tests:
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_scrape_certificate_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 2678400x60}
       - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w1"}', values: 2678400x60}
-      - {series: 'kubefort_fleet_ca_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 15638400x60}
       - {series: 'kubefort_operation_progress_timestamp_seconds{job="kubefort",instance="a",kind="upgrade"}', values: 0+240x60}
-      - {series: 'kubefort_etcd_snapshot_timestamp_seconds{job="kubefort",instance="a"}', values: 0+240x60}
-      - {series: 'kubefort_etcd_snapshot_uploaded_timestamp_seconds{job="kubefort",instance="a"}', values: 0+240x60}
       - {series: 'kubefort_etcd_snapshot_interval_seconds{job="kubefort",instance="a"}', values: 3600x60}
     promql_expr_test:
       - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 236m, exp_samples: []}
@@ -26,7 +23,7 @@ tests:
       - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w0"}', values: 1728000x60}
       - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w1"}', values: 1728000x60}
       - {series: 'kubefort_host_certificate_expiration_timestamp_seconds{job="kubefort",instance="a",host="w2"}', values: 1728000x60}
-      - {series: 'kubefort_fleet_ca_expiration_timestamp_seconds{job="kubefort",instance="a"}', values: 15465600x60}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="FleetCAExpiring",severity="warning"}', values: 1x60}
     promql_expr_test:
       - {expr: *firing , eval_time: 56m, exp_samples: []}
       - {expr: *firing , eval_time: 64m, exp_samples: [{labels: '{alertname="KubefortScrapeCertificateExpiring"}', value: 1}, {labels: '{alertname="KubefortCertificateExpiring"}', value: 1}, {labels: '{alertname="KubefortFleetCAExpiring"}', value: 1}]}
@@ -53,13 +50,13 @@ tests:
       - {expr: *firing , eval_time: 60m, exp_samples: []}
       - {expr: *firing , eval_time: 80m, exp_samples: [{labels: '{alertname="KubefortOperationStuck"}', value: 1}]}
 
-  - name: Snapshots stop
+  - name: Snapshots stop, and an attempt hides that for some minutes
     interval: 4m
     input_series:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
-      - {series: 'kubefort_etcd_snapshot_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
-      - {series: 'kubefort_etcd_snapshot_uploaded_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="SnapshotTooOld",severity="warning"}', values: _x30 1x5 stale _ 1x25}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="SnapshotNotUploaded",severity="warning"}', values: _x30 1x30}
       - {series: 'kubefort_etcd_snapshot_interval_seconds{job="kubefort",instance="a"}', values: 3600x60}
     promql_expr_test:
       - {expr: *firing , eval_time: 172m, exp_samples: []}
@@ -70,19 +67,19 @@ tests:
     input_series:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
-      - {series: 'kubefort_etcd_snapshot_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
-      - {series: 'kubefort_etcd_snapshot_uploaded_timestamp_seconds{job="kubefort",instance="a"}', values: 0x60}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="SnapshotTooOld",severity="warning"}', values: _x30 1x5 stale _ 1x25}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="SnapshotNotUploaded",severity="warning"}', values: _x30 1x30}
       - {series: 'kubefort_etcd_snapshot_interval_seconds{job="kubefort",instance="a"}', values: 0x60}
     promql_expr_test:
-      - {expr: *firing , eval_time: 72m, exp_samples: []}
+      - {expr: *firing , eval_time: 188m, exp_samples: []}
 
   - name: The backup is outdated for a day, with a failover in between
     interval: 4m
     input_series:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x400}
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x400}
-      - {series: 'kubefort_backup_outdated{job="kubefort",instance="a"}', values: 1x100 stale}
-      - {series: 'kubefort_backup_outdated{job="kubefort",instance="b"}', values: _x102 1x300}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="BackupMissing",severity="warning"}', values: 1x100 stale}
+      - {series: 'kubefort_problem{job="kubefort",instance="b",reason="BackupOutdated",severity="warning"}', values: _x102 1x300}
     promql_expr_test:
       - {expr: *firing , eval_time: 23h, exp_samples: []}
       - {expr: *firing , eval_time: 1448m, exp_samples: [{labels: '{alertname="KubefortBackupOutdated"}', value: 1}]}

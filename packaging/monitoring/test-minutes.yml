@@ -151,9 +151,7 @@ tests:
       - {series: 'kubefort_host_connected{job="kubefort",instance="b",host="w1"}', values: _x22 0x40}
       - {series: 'kubefort_host_connected{job="kubefort",instance="a",host="w2"}', values: 1x20 stale}
       - {series: 'kubefort_host_connected{job="kubefort",instance="b",host="w2"}', values: _x22 0 1x40}
-      - {series: 'kubefort_cluster_vip_holders{job="kubefort",instance="a"}', values: 1x20 stale}
-      - {series: 'kubefort_cluster_vip_holders{job="kubefort",instance="b"}', values: _x20 1 0 1x40}
-      - {series: 'kubefort_cluster_vip_unknown_hosts{job="kubefort",instance="b"}', values: _x20 0 3 0x40}
+      - {series: 'kubefort_problem{job="kubefort",instance="b",reason="VipNotHeld",severity="error"}', values: _x21 1 stale}
     promql_expr_test:
       - {expr: *firing , eval_time: 570s, exp_samples: [{labels: '{alertname="KubefortWorkerDown"}', value: 1}]}
       - {expr: *firing , eval_time: 600s, exp_samples: [{labels: '{alertname="KubefortWorkerDown"}', value: 1}]}
@@ -255,8 +253,8 @@ tests:
     input_series:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
-      - {series: 'kubefort_cluster_vip_holders{job="kubefort",instance="a"}', values: 1x2 0x60}
-      - {series: 'kubefort_cluster_vip_unknown_hosts{job="kubefort",instance="a"}', values: 1x12 0x40}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="HealthUnknown",severity="warning"}', values: _x3 1x9 stale}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="VipNotHeld",severity="warning"}', values: _x13 1x40}
     promql_expr_test:
       - {expr: *firing , eval_time: 6m, exp_samples: []}
       - {expr: *firing , eval_time: 9m, exp_samples: [{labels: '{alertname="KubefortVirtualIPNotHeld"}', value: 1}]}
@@ -266,7 +264,7 @@ tests:
     input_series:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
-      - {series: 'kubefort_cluster_vip_holders{job="kubefort",instance="a"}', values: 1x2 2 1x6 2x20}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="VipHeldTwice",severity="error"}', values: _x3 1 stale _x6 1x20}
     promql_expr_test:
       - {expr: *firing , eval_time: 5m, exp_samples: []}
       - {expr: *firing , eval_time: 9m, exp_samples: [{labels: '{alertname="KubefortVirtualIPHeldTwice"}', value: 1}]}

@@ -28,7 +28,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kubefort.model.health import AGENT_TIMEOUT
+from kubefort.model.health import Reason
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
@@ -139,7 +139,7 @@ def upgrade_under_attack(operator: Operator, attacker: Attacker) -> tuple[float,
 
 def is_silent(overview: dict[str, Any] | None, name: str) -> bool:
     problems = ((overview or {}).get("health") or {}).get("problems", ())
-    timeouts = (each for each in problems if each["reason"] == AGENT_TIMEOUT and name in each.get("hosts", ()))
+    timeouts = (each for each in problems if each["reason"] == Reason.AGENT_TIMEOUT and name in each.get("hosts", ()))
     return next(timeouts, None) is not None
 
 

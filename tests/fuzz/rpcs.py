@@ -13,7 +13,7 @@ import logging
 import re
 import sys
 from collections.abc import Iterator, MutableMapping
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -22,7 +22,8 @@ import grpc
 import grpc.aio
 import msgspec
 import structlog
-from kfctl.output import certificates, diagnosis, status, vip
+from kfctl.output import certificates, status, vip
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.cluster import ComponentSettings, HostEntry
@@ -203,7 +204,7 @@ async def _check_output(running: Running, result: Result) -> None:
         pages = [status.page(overview), status.hosts(overview), certificates.page(certificates.rows(overview), 0.0)]
         with contextlib.suppress(KubefortError):  # the cluster may have no virtual IP
             pages.append(vip.page(overview))
-        pages += [text for each in diagnosis.findings(overview) for text in astuple(each)]
+        pages += [text for each in findings(overview) for text in msgspec.structs.astuple(each)]
         await events(running)
     except Exception as error:  # noqa: BLE001 - any other exception is a finding
         result.crash("kfctl", error, "the state after a caller's requests")

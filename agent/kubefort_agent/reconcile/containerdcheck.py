@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.model.health import CONTAINERD_CONFIG, CONTAINERD_DROP_IN, CONTAINERD_NOT_CHECKED
+from kubefort.model.health import Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system.process import CommandFailed
@@ -41,12 +41,12 @@ async def check_containerd(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
             paths = [each.path for each, _ in planned.changed] or [each.path for each in planned.wanted.effective]
             errors.append(f"with {', '.join(paths)}, {' and '.join(lacking)}")
     except CommandFailed as error:
-        return (Check(CONTAINERD_NOT_CHECKED, "warning", error.message),)
+        return (Check(Reason.CONTAINERD_NOT_CHECKED, "warning", error.message),)
     except (KubefortError, OSError) as error:
         errors.append(error.message if isinstance(error, KubefortError) else str(error))
     return (
-        *((Check(CONTAINERD_CONFIG, "error", "; ".join(errors)),) if errors else ()),
-        *((Check(CONTAINERD_DROP_IN, "warning", "; ".join(warnings)),) if warnings else ()),
+        *((Check(Reason.CONTAINERD_CONFIG, "error", "; ".join(errors)),) if errors else ()),
+        *((Check(Reason.CONTAINERD_DROP_IN, "warning", "; ".join(warnings)),) if warnings else ()),
     )
 
 

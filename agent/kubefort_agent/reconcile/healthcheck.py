@@ -14,14 +14,7 @@ from kubefort.errors import describe
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_healthz_url, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
-from kubefort.model.health import (
-    CONTAINERD_CONFIG,
-    CONTAINERD_DROP_IN,
-    CONTAINERD_NOT_CHECKED,
-    PROXY_UNHEALTHY,
-    UNKNOWN,
-    HostHealth,
-)
+from kubefort.model.health import HostHealth, Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 from kubefort.system.paths import PKI
@@ -78,7 +71,10 @@ async def check_cheaply(
     runtimes, proxy, services = await asyncio.gather(
         _runtimes(spec, probes, root, grace), _proxy_pod(spec, root, grace), _services(spec, root, grace)
     )
-    again = any(each.name in (CONTAINERD_CONFIG, CONTAINERD_DROP_IN, CONTAINERD_NOT_CHECKED) for each in before or ())
+    again = any(
+        each.name in (Reason.CONTAINERD_CONFIG, Reason.CONTAINERD_DROP_IN, Reason.CONTAINERD_NOT_CHECKED)
+        for each in before or ()
+    )
     return runtimes, (*(await check_containerd(spec, root) if again else ()), *proxy, *services)
 
 
@@ -161,5 +157,5 @@ async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[C
         pass  # the probe finds out more
     (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
     if found.unknown:
-        return (Check(UNKNOWN, "warning", f"{PROXY}: {found.message}"),)
-    return () if found.ok else (Check(PROXY_UNHEALTHY, "error", found.message),)
+        return (Check(Reason.UNKNOWN, "warning", f"{PROXY}: {found.message}"),)
+    return () if found.ok else (Check(Reason.PROXY_UNHEALTHY, "error", found.message),)

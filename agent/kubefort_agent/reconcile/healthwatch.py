@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kubefort.errors import KubefortError, describe
-from kubefort.model.health import CHECK_FAILED, CHECK_INTERVAL_S, RUNTIME_UNHEALTHY, UNKNOWN, HostHealth
+from kubefort.model.health import CHECK_INTERVAL_S, HostHealth, Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 
@@ -58,7 +58,7 @@ class HealthWatch:
                     spec, self._probes(spec), before, self._root, self._report.grace
                 )
             except (KubefortError, OSError) as error:  # the agent must keep managing the host
-                runtimes, checks = (), (Check(CHECK_FAILED, "warning", describe(error)),)
+                runtimes, checks = (), (Check(Reason.CHECK_FAILED, "warning", describe(error)),)
             self._record(spec, began, runtimes, checks)
             slower = min(2 * pause, CHECK_INTERVAL_S) if before else RETRY_S
             pause = slower if self._found else CHECK_INTERVAL_S
@@ -67,8 +67,8 @@ class HealthWatch:
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
             return
         bad = [each for each in conditions if not each.ok and each.name in healthcheck.RUNTIMES]
-        runtimes = [Check(UNKNOWN, "warning", f"{each.name}: {each.message}") for each in bad if each.unknown]
+        runtimes = [Check(Reason.UNKNOWN, "warning", f"{each.name}: {each.message}") for each in bad if each.unknown]
         if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
-            runtimes.append(Check(RUNTIME_UNHEALTHY, "error", "; ".join(failed)))
+            runtimes.append(Check(Reason.RUNTIME_UNHEALTHY, "error", "; ".join(failed)))
         self._began, self._found = began, (*runtimes, *checks)
         self._report.health(self._found)

@@ -13,8 +13,8 @@ from pathlib import Path
 from kubefort.errors import InvalidInput, describe
 from kubefort.kubeadm.addresses import host_port, service_address
 from kubefort.kubeadm.kubelet import dns_servers
-from kubefort.model import health
 from kubefort.model.cluster import Cluster
+from kubefort.model.health import Reason
 from kubefort.model.status import Check
 from kubefort.system import tls
 from kubefort.system.retry import within
@@ -34,7 +34,7 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
         dns.connect(server).close()
     except OSError as error:
         # Pods do not need this route: their packets are translated before they are routed.
-        return (Check(health.NO_SERVICE_ROUTE, "warning", f"{server}: {_describe(error)}"),)
+        return (Check(Reason.NO_SERVICE_ROUTE, "warning", f"{server}: {_describe(error)}"),)
     if cluster.dns == "none":
         return tuple(filter(None, [await _check_api(api, ca_file, grace)]))
     api_check, dns_check, *local_checks = await asyncio.gather(
@@ -43,10 +43,10 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
     )
     if not local:
         found = [dns_check, api_check]
-    elif (failed := local_checks[0]) and failed.name == health.UNKNOWN:
+    elif (failed := local_checks[0]) and failed.name == Reason.UNKNOWN:
         found = [failed, api_check]
     elif failed:
-        found = [dns_check, Check(health.LOCAL_DNS_FAILED, "error", failed.message), api_check]
+        found = [dns_check, Check(Reason.LOCAL_DNS_FAILED, "error", failed.message), api_check]
     else:
         # Pods can resolve names. The Service behind the cache may have any address.
         found = [api_check]
@@ -62,7 +62,7 @@ async def _check_dns(server: str, domain: str, expected: str, grace: GracePeriod
             raise InvalidInput(f"got {', '.join(found[:3]) or 'no address'}, expected {expected}")
 
     error = await _failure(attempt)
-    reason = health.DNS_TIMEOUT if isinstance(error, TimeoutError) else health.DNS_FAILED
+    reason = Reason.DNS_TIMEOUT if isinstance(error, TimeoutError) else Reason.DNS_FAILED
     return _result(reason, f"query for {name} to {host_port(server, dns.PORT)}", error, grace)
 
 
@@ -75,7 +75,7 @@ async def _check_api(address: str, ca_file: Path, grace: GracePeriods) -> Check 
         writer.transport.abort()
 
     error = await _failure(attempt)
-    return _result(health.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
+    return _result(Reason.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
 
 
 def _result(reason: str, subject: str, error: Exception | None, grace: GracePeriods) -> Check | None:
@@ -83,7 +83,7 @@ def _result(reason: str, subject: str, error: Exception | None, grace: GracePeri
     if error is None:
         return None
     message = f"{subject}: {_describe(error)}"
-    return Check(health.UNKNOWN, "warning", message) if unknown else Check(reason, "error", message)
+    return Check(Reason.UNKNOWN, "warning", message) if unknown else Check(reason, "error", message)
 
 
 async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:

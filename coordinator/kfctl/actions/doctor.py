@@ -6,10 +6,13 @@ import datetime
 from pathlib import Path
 
 import click
+from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.hosts import unhealthy
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.fleet import NO_HOSTS, HostQuery
+from kubefort.model.health import Problem, Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
 from kubefort.pki.identity import Identity
@@ -20,8 +23,6 @@ from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
 from kfctl.local.enrolment import check_valid
-from kfctl.output.coordinator_risk import single_coordinator
-from kfctl.output.diagnosis import Finding, findings, unhealthy
 from kfctl.output.status import coverage
 
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
@@ -30,16 +31,16 @@ _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 async def examine(
     config: Path, query: HostQuery = NO_HOSTS, *, redact: bool = False, quiet: bool = False
-) -> tuple[Finding, ...]:
+) -> tuple[Problem, ...]:
     """Return all findings. An unavailable coordinator is reported as a finding. `quiet` prints nothing."""
     try:
         async with connect(config, redact=redact) as client:
             overview = await client.checked_overview(query, thorough=True)
-            found = [*findings(overview), *single_coordinator(overview)]
+            found = [*findings(overview, advice=True)]
             if not await client.bundles():
-                found.append(Finding("the coordinator has no bundle", "", "kfctl bundle add DIR"))
+                found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
-        found = [Finding(error.message, "", error.hint, reason="CoordinatorUnavailable"), *await _components()]
+        found = [Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "", error.hint), *await _components()]
     else:
         require_found(overview)
         if overview.health and overview.health.max_age and not quiet:
@@ -47,13 +48,13 @@ async def examine(
     return (*found, *await examine_host(config))
 
 
-async def examine_host(config: Path, *, components: bool = False) -> tuple[Finding, ...]:
+async def examine_host(config: Path, *, components: bool = False) -> tuple[Problem, ...]:
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
     found = await _components() if components else []
     return (*found, *await _services(), *_host_certificate(), *_operator_certificate(config))
 
 
-async def _components() -> list[Finding]:
+async def _components() -> list[Problem]:
     """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator."""
     try:
         spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
@@ -68,9 +69,9 @@ async def _components() -> list[Finding]:
     ]
 
 
-async def _services() -> list[Finding]:
+async def _services() -> list[Problem]:
     """Report this host's Kubefort services that are enabled and meet their unit's condition, but are not running."""
-    found: list[Finding] = []
+    found: list[Problem] = []
     for unit in _UNITS:
         try:
             result = await run("systemctl", "show", unit, f"--property={_PROPERTIES}", check=False, timeout=10)
@@ -79,23 +80,23 @@ async def _services() -> list[Finding]:
         state = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
         wanted = state.get("UnitFileState") == "enabled" and state.get("ConditionResult") != "no"
         if wanted and state.get("ActiveState") not in ("active", "activating"):
-            why = f"the unit is {state.get('ActiveState')}"
-            found.append(Finding(f"{unit} is not running on this host", why, f"journalctl -u {unit} -n 50"))
+            what, why = f"{unit} is not running on this host", f"the unit is {state.get('ActiveState')}"
+            found.append(Problem(Reason.UNIT_NOT_RUNNING, what, why, f"journalctl -u {unit} -n 50", subject=unit))
     return found
 
 
-def _host_certificate() -> list[Finding]:
+def _host_certificate() -> list[Problem]:
     """Report this host's client certificate if it has expired."""
     try:
         check_valid(Identity.load(paths.IDENTITY))
     except Refused as error:
-        return [Finding(error.message, "", error.hint)]
+        return [Problem(Reason.IDENTITY_INVALID, error.message, "", error.hint)]
     except (KubefortError, OSError):
         return []  # not a member, or not root
     return []
 
 
-def _operator_certificate(config: Path) -> list[Finding]:
+def _operator_certificate(config: Path) -> list[Problem]:
     """Report the operator certificate if it expires within 14 days."""
     try:
         expires = credentials.load(config).identity.expires
@@ -104,6 +105,6 @@ def _operator_certificate(config: Path) -> list[Finding]:
     remaining = expires - datetime.datetime.now(datetime.timezone.utc)
     if not datetime.timedelta() < remaining <= datetime.timedelta(days=14):
         return []
-    why = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
+    what, why = "the operator certificate expires soon", f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
     command = f"on the coordinator's host, as root: rm {config} && kfctl init"
-    return [Finding("the operator certificate expires soon", why, command, severity="warning")]
+    return [Problem(Reason.OPERATOR_CERTIFICATE_EXPIRING, what, why, command, severity="warning")]

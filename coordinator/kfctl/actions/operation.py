@@ -14,7 +14,6 @@ from kubefort.model.operation import OperationState
 
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
-from kfctl.output.diagnosis import running
 from kfctl.output.formatting import echo_json
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -23,7 +22,7 @@ async def watch_operation(config: Path, id: str | None, timeout: float, output: 
     """Follow an operation (default: the oldest running one). Raises KubefortError unless it succeeds."""
     async with connect(config) as client:
         if id is None:
-            active = running(await client.overview(NO_HOSTS))
+            active = (await client.overview(NO_HOSTS)).running
             if not active:
                 raise Refused("no operation is running", "run `kfctl operation list` to see past operations")
             id = active[0].id

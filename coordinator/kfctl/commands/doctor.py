@@ -32,6 +32,7 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
       # In a large cluster, have only the workers of one zone check themselves
       kfctl doctor -l zone=a
     """
+    from kubefort.diagnosis.cluster import healthy
     from kubefort.model.text import printable, printable_lines
 
     from kfctl.actions.doctor import examine
@@ -44,7 +45,7 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     else:
         for finding in findings:
             prefix = f"{finding.host}: " if finding.host else ""
-            click.echo(click.style(f"{finding.severity}: ", bold=True) + printable(prefix + finding.summary, 5000))
+            click.echo(click.style(f"{finding.severity}: ", bold=True) + printable(prefix + finding.message, 5000))
             # A cause can quote a host, so mark its further lines: they must not look like a fix.
             for number, text in enumerate(printable_lines(finding.detail).splitlines()):
                 click.echo(f"       | {text}" if number else f"  cause  {text}")
@@ -52,5 +53,5 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
                 click.echo(f"  fix    {text}")
         if not findings:
             click.echo("No problems found.")
-    if any(finding.severity == "error" for finding in findings):
+    if not healthy(findings):
         context.exit(FAILED)

@@ -34,9 +34,10 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
       # List every host that is not ready
       kfctl status --status=NotReady --limit=0
     """
+    from kubefort.diagnosis.cluster import findings, healthy
+
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
-    from kfctl.output.diagnosis import findings
     from kfctl.output.formatting import echo_json
     from kfctl.output.status import page
 
@@ -44,10 +45,9 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     overview = call(config_of(context), lambda client: client.checked_overview(query))
     require_found(overview)
     found = findings(overview)
-    healthy = not any(each.severity == "error" for each in found)
     if output == "json":
-        echo_json({"healthy": healthy, "findings": found, "overview": overview})
+        echo_json({"healthy": healthy(found), "findings": found, "overview": overview})
     else:
         click.echo(page(overview, found))
-    if not healthy:
+    if not healthy(found):
         context.exit(FAILED)

@@ -30,13 +30,14 @@ def status(context: click.Context, output: Output) -> None:
       # Show the state of the virtual IP
       kfctl vip status
     """
+    from kubefort.diagnosis.cluster import healthy
+    from kubefort.diagnosis.vip import holders, is_holder_unknown, members
     from kubefort.model.fleet import CONTROL_PLANES, HostQuery
 
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
-    from kfctl.output.service_addresses import has_failed
-    from kfctl.output.vip import document, holders, is_holder_unknown, members, page
+    from kfctl.output.vip import document, page
 
     overview = call(config_of(context), lambda client: client.overview(CONTROL_PLANES))
     if names := {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}:
@@ -47,7 +48,7 @@ def status(context: click.Context, output: Output) -> None:
         click.echo(page(overview))
     has_vip = overview.cluster is not None and overview.cluster.vip is not None
     only_slow = is_holder_unknown(overview) and all(each.connected for each in members(overview))
-    if (has_vip and len(holders(overview)) != 1 and not only_slow) or has_failed(overview):
+    if (has_vip and len(holders(overview)) != 1 and not only_slow) or not healthy(overview.service_problems):
         context.exit(FAILED)
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from kubefort.diagnosis import vip
+from kubefort.model.health import Problem
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Event
+from msgspec.structs import asdict
 
 from kfctl.dashboard.paging import Data
-from kfctl.output import vip
 from kfctl.output.certificates import served
-from kfctl.output.diagnosis import Finding
 from kfctl.output.formatting import with_defaults
 
 MAX_NAMES = 8
@@ -65,14 +66,15 @@ def host_details(each: HostOverview) -> Data:
     }
 
 
-def findings(found: Iterable[Finding]) -> list[Data]:
+def findings(found: Iterable[Problem]) -> list[Data]:
     """Return findings with keys that stay the same while a duration in their text grows."""
     rows: dict[str, Data] = {}
     for each in found:
         key = f"{each.host}/{each.reason}/{each.command}"
         while key in rows:
             key += "+"
-        rows[key] = {"key": key, **vars(each), "hosts": each.hosts[:MAX_NAMES], "hostsTotal": len(each.hosts)}
+        hosts = {"host": each.host, "hosts": each.hosts[:MAX_NAMES], "hostsTotal": len(each.hosts)}
+        rows[key] = {"key": key, **asdict(each), **hosts}
     return list(rows.values())
 
 

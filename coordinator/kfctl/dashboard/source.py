@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.fleet import HostQuery
-from kubefort.model.health import PENDING
+from kubefort.model.health import Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Event
@@ -174,7 +174,9 @@ class Source:
 
     def _check_interval(self, overview: Overview) -> float:
         problems = self.check.value.health.problems if self.check.value and self.check.value.health else ()
-        doubtful = self.check.error or any(each.severity == "error" or each.reason == PENDING for each in problems)
+        doubtful = self.check.error or any(
+            each.severity == "error" or each.reason == Reason.PENDING for each in problems
+        )
         return RECHECK_S if doubtful or self._checked_for != overview.summary.states else CHECK_S
 
     @property

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model import fleet, selector
 from kubefort.model.fleet import HostQuery
-from kubefort.model.health import PENDING
+from kubefort.model.health import Problem, Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Event
@@ -22,9 +23,6 @@ from kfctl.api.client import UnknownCA
 from kfctl.dashboard import paging, rows, timeline
 from kfctl.dashboard.paging import Data, Params
 from kfctl.dashboard.source import Answer, Source
-from kfctl.output import diagnosis
-from kfctl.output.coordinator_risk import single_coordinator
-from kfctl.output.diagnosis import Finding
 from kfctl.output.formatting import with_defaults
 
 STALE_S = 8.0
@@ -45,7 +43,7 @@ class Picture:
     source: Source
     overview: Overview
     flagged: dict[str, HostOverview]
-    findings: Sequence[Finding]
+    findings: Sequence[Problem]
     now: float
 
 
@@ -72,7 +70,7 @@ async def state(source: Source, params: Params) -> Data:
         },
         "verdict": _verdict(picture),
         "states": [(each, states[each]) for each in fleet.STATES if states[each] > 0],
-        "running": [timeline.summary(each, picture.now) for each in diagnosis.running(overview)[:BRIEF]],
+        "running": [timeline.summary(each, picture.now) for each in overview.running[:BRIEF]],
         "viewName": name,
         "view": view,
     }
@@ -92,7 +90,7 @@ def _picture(source: Source, live: Overview) -> Picture:
         if listed[row.name].state == "Ready" != row.state
     }
     overview = replace(live, hosts=(*(listed | flagged).values(),), other_hosts=(), health=health)
-    found = sorted((*diagnosis.findings(overview), *single_coordinator(overview)), key=lambda f: f.severity != "error")
+    found = sorted(findings(overview, advice=True), key=lambda f: f.severity != "error")
     return Picture(source, overview, flagged, found, live.time)
 
 
@@ -121,7 +119,7 @@ def _verdict(picture: Picture) -> Data:
         kind = "empty"
     elif errors:
         kind = "unhealthy"
-    elif any(each.reason == PENDING for each in picture.findings):
+    elif any(each.reason == Reason.PENDING for each in picture.findings):
         kind = "unchecked"
     else:
         kind = "healthy" if checked else "unchecked" if check.error else "checking"
@@ -234,9 +232,7 @@ async def _host(picture: Picture, params: Params) -> Data:
     return {
         **rows.host_details(hosts[0]),
         **progress,
-        "findings": rows.findings(
-            [each for each in picture.findings if name in (each.host, *each.hosts)][:MAX_FINDINGS]
-        ),
+        "findings": rows.findings([each for each in picture.findings if name in each.hosts][:MAX_FINDINGS]),
         "certificates": rows.certificates(hosts),
         "events": _events(picture, [each for each in _newest_events(picture) if each.host == name][:BRIEF_HOSTS]),
     }

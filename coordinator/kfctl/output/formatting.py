@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 import msgspec
 from kubefort.model.operation import PhaseState
+from kubefort.model.text import duration as duration
 from kubefort.model.text import printable
 
 _fields = functools.cache(msgspec.structs.fields)  # each call evaluates the annotations of the class
@@ -20,14 +21,6 @@ def columns(rows: Iterable[Sequence[str]], indent: str = "") -> str:
     table = [[printable(str(cell), 1 << 16) for cell in row] for row in rows]
     widths = [max(len(row[i]) for row in table) for i in range(len(table[0]))] if table else []
     return "\n".join(indent + "  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in table)
-
-
-def duration(seconds: float) -> str:
-    """Format a duration with kubectl's units: 12s, 3m, 5h, 2d."""
-    for size, unit in ((86400.0, "d"), (3600.0, "h"), (60.0, "m")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f}{unit}"
-    return f"{max(0.0, seconds):.0f}s"
 
 
 def elapsed(phase: PhaseState) -> str:

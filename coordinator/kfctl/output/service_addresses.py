@@ -7,11 +7,6 @@ from kubefort.model.overview import Overview, ServiceAddressOverview
 from kfctl.output.formatting import columns
 
 
-def has_failed(overview: Overview) -> bool:
-    """Return whether an address has no holder, several holders or a conflict."""
-    return any(each.severity == "error" for each in overview.service_problems)
-
-
 def _backups(entry: ServiceAddressOverview) -> tuple[str, ...]:
     return tuple(name for name in entry.candidates if name not in entry.holders)
 

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kubefort.diagnosis.cluster import findings, healthy, newest_snapshot
+from kubefort.diagnosis.vip import holders, is_holder_unknown
 from kubefort.model.fleet import STATES, Row, row_of, with_problems
-from kubefort.model.health import ClusterHealth
+from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import FleetSummary, HostOverview, Overview
 from kubefort.model.text import printable, printable_lines
 
-from kfctl.output import reboots
-from kfctl.output.diagnosis import Finding, findings, newest_snapshot, running
 from kfctl.output.formatting import columns, duration
-from kfctl.output.vip import holders, is_holder_unknown
 
 SCREENFUL = 20
 MAX_OPERATIONS = 5
 
 
-def page(overview: Overview, found: Sequence[Finding] | None = None) -> str:
+def page(overview: Overview, found: Sequence[Problem] | None = None) -> str:
     """Return the text that `kfctl status` prints. `found` are the overview's findings, if the caller has them."""
     parts = [_cluster(overview)]
     if overview.hosts:
@@ -29,8 +28,8 @@ def page(overview: Overview, found: Sequence[Finding] | None = None) -> str:
     if overview.addons:
         rows = ((each.name, each.source, each.pending or "none") for each in overview.addons)
         parts.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
-    parts += [_operation(operation, overview.time) for operation in running(overview)[:MAX_OPERATIONS]]
-    if (hidden := len(running(overview)) - MAX_OPERATIONS) > 0:
+    parts += [_operation(operation, overview.time) for operation in overview.running[:MAX_OPERATIONS]]
+    if (hidden := len(overview.running) - MAX_OPERATIONS) > 0:
         parts.append(f"... and {hidden} more running operations. To list them, run `kfctl operation list`.")
     if queued := [each for each in overview.operations if each.status == "queued"]:
         parts.append("\n".join(f"Queued: {each.title} ({each.id}), after {each.after}" for each in queued))
@@ -38,13 +37,13 @@ def page(overview: Overview, found: Sequence[Finding] | None = None) -> str:
     # Show only the first line of a long cause, such as a preflight report. `kfctl doctor` prints all of it.
     reasons = [f.detail.partition("\n")[0].rstrip(":") for f in found]
     sentences = [
-        f"  {f.host + ': ' if f.host else ''}{f.summary}" + (f" ({why})" if why else "")
+        f"  {f.host + ': ' if f.host else ''}{f.message}" + (f" ({why})" if why else "")
         for f, why in zip(found, reasons, strict=True)
     ]
     if len(sentences) > SCREENFUL:
         sentences[SCREENFUL:] = [f"  ... and {len(sentences) - SCREENFUL} more"]
     if sentences:
-        heading = "Problems" if any(each.severity == "error" for each in found) else "Warnings"
+        heading = "Warnings" if healthy(found) else "Problems"
         parts.append(
             f"{heading} (run `kfctl doctor` for fixes):\n" + "\n".join(printable(each, 5000) for each in sentences)
         )
@@ -103,9 +102,19 @@ def hosts(overview: Overview, *, boots: bool = False) -> str:
         state = states[host.name]
         rows.append((host.name, host.role, host.address, host.stage, state, seen, version, _containerd(host)))
     if boots:
-        added = (reboots.HEADINGS, *map(reboots.boot_columns, overview.hosts))
+        added = (("KERNEL", "UPTIME", "REBOOT"), *map(_boot, overview.hosts))
         rows = [(*row, *more) for row, more in zip(rows, added, strict=True)]
     return columns(rows)
+
+
+def _boot(host: HostOverview) -> tuple[str, str, str]:
+    """Return the kernel, the uptime and the need to reboot, as of the last report and by its clock."""
+    status = host.status
+    if status is None:
+        return "", "", ""
+    uptime = duration(max(0.0, status.facts.time - status.booted)) if host.connected and status.booted else ""
+    required = "unknown" if status.reboot_required is None else "required" if status.reboot_required else "no"
+    return status.facts.kernel, uptime, required
 
 
 def _containerd(host: HostOverview) -> str:

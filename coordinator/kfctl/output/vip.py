@@ -3,79 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import AGENT_TIMEOUT, PENDING
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.diagnosis.vip import Member, conflicting_routers, holders, members
+from kubefort.model.overview import Overview
 from kubefort.model.vip import VipStatus
-from kubefort.model.vip_status import status_of
 
 from kfctl.output import service_addresses
 from kfctl.output.formatting import columns, duration
-
-
-@dataclass(frozen=True)
-class Member:
-    """A host that can hold the virtual IP.
-
-    Attributes:
-        known: Whether the rest is current. If not, the host may or may not hold the address.
-        answers: Whether kubefort-vip responds on the host.
-        status: None if kubefort-vip does not respond, or responds in a format that this version cannot decode.
-        clock: The host's clock minus the coordinator's in seconds, or None if unknown.
-        etcd: The reason why etcd is unhealthy on the host, or "" if it is healthy.
-    """
-
-    name: str
-    connected: bool
-    known: bool
-    answers: bool
-    holds: bool
-    status: VipStatus | None
-    clock: float | None
-    etcd: str = ""
-
-
-def members(overview: Overview) -> tuple[Member, ...]:
-    """Return the control-plane hosts of the cluster, sorted by name."""
-    planes = [host for host in overview.known_hosts if host.role == CONTROL_PLANE and host.stage == "node"]
-    problems = overview.health.problems if overview.health else ()
-    late = {name for each in problems if each.reason in (AGENT_TIMEOUT, PENDING) for name in each.hosts}
-    return tuple(_member(host, late=host.name in late) for host in sorted(planes, key=lambda host: host.name))
-
-
-def _member(host: HostOverview, *, late: bool) -> Member:
-    status = host.status
-    clock = status.facts.time - host.last_seen if status is not None and status.facts.time and host.last_seen else None
-    raw = status.vip if status is not None else {}
-    etcd = status.condition("etcd") if status is not None else None
-    return Member(
-        host.name,
-        host.connected,
-        known=host.connected and status is not None and not status.vip_unknown and not late,
-        answers=bool(raw),
-        holds=host.connected and bool(raw.get("holder")),
-        status=status_of(raw),
-        clock=None if clock is None else round(clock, 3),
-        etcd=etcd.message if etcd is not None and etcd.failed else "",
-    )
-
-
-def holders(overview: Overview) -> tuple[str, ...]:
-    """Return the hosts that report holding the virtual IP. A healthy cluster has exactly one."""
-    return tuple(member.name for member in members(overview) if member.holds)
-
-
-def is_holder_unknown(overview: Overview) -> bool:
-    """Return whether no host reports holding the virtual IP, but one that could not be asked may hold it."""
-    seen = members(overview)
-    return not any(each.holds for each in seen) and not all(each.known for each in seen)
-
-
-def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
-    """Describe the foreign routers that use this cluster's VRID. Other VRRP groups on the network are harmless."""
-    return tuple(f"{each.address}: {each.message}" for each in status.foreign_routers if each.cause != "vrid")
 
 
 def document(overview: Overview) -> dict[str, object]:

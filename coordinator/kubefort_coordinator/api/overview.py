@@ -6,26 +6,20 @@ import asyncio
 import math
 from collections.abc import Mapping, Sequence
 
-import kubefort
 from kubefort.model import document, fleet, selector
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import ClusterHealth, HostHealth
-from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.phases import summarized
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.agents.sessions import is_reachable
-from kubefort_coordinator.cluster import backup_coverage, fleet_ca, snapshots
-from kubefort_coordinator.cluster.addons import drift
-from kubefort_coordinator.cluster.fleet_view import FleetView
+from kubefort_coordinator.cluster.fleet_view import FleetView, without_hosts
 from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
-from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.node import drain
-from kubefort_coordinator.pki import external_ca
-from kubefort_coordinator.state.records import SnapshotRecord
 from kubefort_coordinator.util.background import Latest
 
 PAGE_BYTES = 1 << 20
@@ -86,7 +80,6 @@ class Overviews:
         health: ClusterHealth | None,
         page_bytes: float,
     ) -> tuple[Overview, list[str]]:
-        coordinator, record = self._coordinator, self._coordinator.records.cluster()
         unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else None
 
         def host(name: str) -> HostOverview:
@@ -95,26 +88,5 @@ class Overviews:
                 replace(seen, unreachable=True) if unreachable and name in unreachable and not seen.connected else seen
             )
 
-        overview = Overview(
-            version=kubefort.__version__,
-            time=coordinator.clock(),
-            cluster=record.cluster if record else None,
-            operations=tuple(map(summarized, self._runner.states())),
-            previous_version=record.upgrade.old if record and record.upgrade else "",
-            snapshots=tuple(map(_snapshot_overview, snapshots.listed(coordinator.directory, coordinator.records))),
-            backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
-            unconfirmed=coordinator.records.is_unconfirmed(),
-            store=coordinator.store_kind,
-            address=coordinator.records.settings().address,
-            csrs=external_ca.pending_csrs(coordinator.records),
-            addons=drift.overview(coordinator),
-            fleet_cas=fleet_ca.certificates(coordinator),
-            service_addresses=holders.overview(coordinator),
-            service_problems=holders.problems(coordinator),
-            health=health,
-        )
+        overview = replace(without_hosts(self._coordinator, map(summarized, self._runner.states())), health=health)
         return fleet.with_hosts(overview, rows, query, host, page_bytes)
-
-
-def _snapshot_overview(record: SnapshotRecord) -> SnapshotOverview:
-    return SnapshotOverview(**{name: getattr(record, name) for name in SnapshotOverview.__struct_fields__})

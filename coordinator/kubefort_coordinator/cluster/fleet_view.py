@@ -1,9 +1,9 @@
-"""Keep one small row per host for overviews. A row is rebuilt only if something that it was made from has changed."""
+"""Describe the cluster and its hosts for overviews. A host's small row is rebuilt only if its sources have changed."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import kubefort
@@ -11,12 +11,17 @@ from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import concerns, document, fleet
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.health import HostHealth
-from kubefort.model.overview import HostOverview
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from msgspec.structs import replace
 
+from kubefort_coordinator.cluster import backup_coverage, fleet_ca, snapshots
+from kubefort_coordinator.cluster.addons import drift
+from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
 from kubefort_coordinator.desired.service_addresses import by_node
+from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 
@@ -79,32 +84,8 @@ class FleetView:
         return row._replace(traits=self._traits.setdefault(row.traits, row.traits))
 
     def _describe(self, host: HostRecord, now: float, generation: int) -> HostOverview:
-        session = self._coordinator.sessions.session(host.name)
-        status = session.status
-        return HostOverview(
-            name=host.name,
-            role=host.role,
-            address=host.address,
-            stage=host.stage,
-            generation=generation,
-            connected=session.connections > 0,
-            last_seen=session.last_seen,
-            status=replace(status, kubelet=None) if status and status.kubelet else status,
-            run_modes=self._run_modes(host) if self._cluster else {},
-            kubernetes_version=running_version(self._cluster, host) if self._cluster else "",
-            upgrading_to=host.node_upgrade.version if host.node_upgrade and not host.node_upgrade.done else "",
-            identity=host.identity(now),
-            paused_until=host.paused_until,
-            labels=host.labels,
-            taints=host.taints,
-            pending_settings=tuple(sorted((*host.settings, *host.fields))),
-            refusal=session.refused,
-            refused_hint=session.refused_hint,
-            contested=host.contested,
-            diverged=tuple(self._coordinator.fencing.diverged_fields(host.name)),
-            reboot_unresolved=host.reboot.is_unresolved(status),
-            published=self._coordinator.publisher.published.get(host.name, 0.0),
-        )
+        modes = self._run_modes(host) if self._cluster else {}
+        return describe(self._coordinator, self._cluster, host, now, generation, modes)
 
     def _run_modes(self, host: HostRecord) -> dict[str, RunMode]:
         """Read one spec for all hosts that agree in everything on which the run modes depend."""
@@ -113,6 +94,66 @@ class FleetView:
         if key not in self._modes:
             self._modes[key] = run_modes(self._coordinator.publisher.spec(host.name))
         return self._modes[key]
+
+
+def describe(
+    coordinator: Coordinator,
+    cluster: ClusterRecord | None,
+    host: HostRecord,
+    now: float,
+    generation: int,
+    modes: dict[str, RunMode],
+) -> HostOverview:
+    """Return a host as the coordinator knows it now. The caller looks up what is costly: `generation` and `modes`."""
+    session = coordinator.sessions.session(host.name)
+    status = session.status
+    return HostOverview(
+        name=host.name,
+        role=host.role,
+        address=host.address,
+        stage=host.stage,
+        generation=generation,
+        connected=session.connections > 0,
+        last_seen=session.last_seen,
+        status=replace(status, kubelet=None) if status and status.kubelet else status,
+        run_modes=modes,
+        kubernetes_version=running_version(cluster, host) if cluster else "",
+        upgrading_to=host.node_upgrade.version if host.node_upgrade and not host.node_upgrade.done else "",
+        identity=host.identity(now),
+        paused_until=host.paused_until,
+        labels=host.labels,
+        taints=host.taints,
+        pending_settings=tuple(sorted((*host.settings, *host.fields))),
+        refusal=session.refused,
+        refused_hint=session.refused_hint,
+        contested=host.contested,
+        diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
+        reboot_unresolved=host.reboot.is_unresolved(status),
+        published=coordinator.publisher.published.get(host.name, 0.0),
+    )
+
+
+def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]) -> Overview:
+    """Return the overview of the cluster, for `fleet.with_hosts` to complete."""
+    record, fields = coordinator.records.cluster(), SnapshotOverview.__struct_fields__
+    saved = snapshots.listed(coordinator.directory, coordinator.records)
+    return Overview(
+        version=kubefort.__version__,
+        time=coordinator.clock(),
+        cluster=record.cluster if record else None,
+        operations=tuple(operations),
+        previous_version=record.upgrade.old if record and record.upgrade else "",
+        snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),
+        backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
+        unconfirmed=coordinator.records.is_unconfirmed(),
+        store=coordinator.store_kind,
+        address=coordinator.records.settings().address,
+        csrs=external_ca.pending_csrs(coordinator.records),
+        addons=drift.overview(coordinator),
+        fleet_cas=fleet_ca.certificates(coordinator),
+        service_addresses=holders.overview(coordinator),
+        service_problems=holders.problems(coordinator),
+    )
 
 
 def _with_answer(host: HostOverview, answer: HostHealth) -> HostOverview:

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 
 from kubefort.errors import KubefortError, describe_bug
 from kubefort.model.document import Object
+from kubefort.model.health import Problem
 from kubefort.system import log
 from kubefort.system.retry import within
 
@@ -24,7 +25,7 @@ from kubefort_coordinator.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.cluster.services.decision import decide
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.desired.service_progress import Notice, ServiceProgress
+from kubefort_coordinator.desired.service_progress import ServiceProgress
 
 LOG = log.get("service-addresses")
 
@@ -77,9 +78,9 @@ class _Controller:
         self._statuses: list[tuple[Service, tuple[str, ...]]] = []
         self._written: set[tuple[Service, tuple[str, ...]]] = set()
         self._refused = ""
-        self._noticed: dict[Notice, float] = {}
-        self._events: list[tuple[Service, Notice]] = []
-        self._announced: dict[tuple[str, Notice], float] = {}
+        self._noticed: dict[Problem, float] = {}
+        self._events: list[tuple[Service, Problem]] = []
+        self._announced: dict[tuple[str, Problem], float] = {}
 
     async def run(self, session: tuple[str, ...]) -> None:
         coordinator = self._coordinator
@@ -130,9 +131,9 @@ class _Controller:
             coordinator.records.delete_services()
         # What hosts report must last before it becomes an Event: a fail-over looks like a fault for a moment.
         now = coordinator.monotonic()
-        self._noticed = {each: self._noticed.get(each, now) for each in holders.notices(coordinator)}
+        self._noticed = {each: self._noticed.get(each, now) for each in holders.faults(coordinator)}
         lasting = [each for each, since in self._noticed.items() if now - since >= holders.SETTLE_S]
-        self._events = [(services[each.service], each) for each in (*progress.notices, *lasting)]
+        self._events = [(services[each.subject], each) for each in (*progress.problems, *lasting)]
         self._decided.set()
         settling = any(holders.is_settling(coordinator, address) for address in progress.changed)
         waiting = any(began < each.until for each in progress.lapses.values())
@@ -205,24 +206,26 @@ class _Controller:
                 message = f"assigned {' and '.join(addresses)}" if addresses else "released its addresses"
                 LOG.info(message, service=service.key)
                 if addresses:
-                    await _event(client, service, Notice(service.key, "AddressAssigned", message), warning=False)
+                    await _event(client, service, "AddressAssigned", message, warning=False)
             self._written.add((service, addresses))
         return refused
 
     async def _write_events(self) -> None:
         """Keep one Event for each problem, however long it lasts."""
-        now, current = self._coordinator.monotonic(), {(service.uid, notice) for service, notice in self._events}
+        now, current = self._coordinator.monotonic(), {(service.uid, problem) for service, problem in self._events}
         self._announced = {
             key: at for key, at in self._announced.items() if key in current and now < at + EVENT_CHECK_S
         }
-        todo = [(service, notice) for service, notice in self._events if (service.uid, notice) not in self._announced]
-        for service, notice in todo[:EVENTS_PER_PASS]:
-            await _event(self._coordinator.kubernetes(), service, notice, warning=True)
-            self._announced[service.uid, notice] = now
+        todo = [
+            (service, problem) for service, problem in self._events if (service.uid, problem) not in self._announced
+        ]
+        for service, problem in todo[:EVENTS_PER_PASS]:
+            await _event(self._coordinator.kubernetes(), service, problem.reason, problem.message, warning=True)
+            self._announced[service.uid, problem] = now
         if len(todo) > EVENTS_PER_PASS:
             self._wake.set()
 
 
-async def _event(client: KubernetesClient, service: Service, notice: Notice, *, warning: bool) -> None:
+async def _event(client: KubernetesClient, service: Service, reason: str, message: str, *, warning: bool) -> None:
     with contextlib.suppress(ApiError):  # the namespace is being deleted, or has a quota
-        await api.write_event(client, service, notice.reason, notice.message, warning=warning)
+        await api.write_event(client, service, reason, message, warning=warning)

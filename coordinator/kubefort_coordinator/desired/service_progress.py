@@ -4,16 +4,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kubefort.model.health import Problem, Reason
 from kubefort.model.service_addresses import ServiceLoadBalancer
 
+_COMMANDS = {
+    Reason.POOL_EXHAUSTED: "add addresses to serviceLoadBalancer in cluster.yaml, then: kfctl apply",
+    Reason.ADDRESS_CONFLICT: "find the machine with this MAC address\n"
+    "switch off a removed or revoked host, and uninstall a former load balancer",
+    Reason.ADDRESS_NOT_HELD: "kfctl vip status\non these nodes: journalctl -u kubefort-vip -n 50",
+    Reason.ADDRESS_HELD_TWICE: "kfctl vip status\ncheck that VRRP (IP protocol 112) passes between these nodes",
+}
+_ERRORS = (Reason.ADDRESS_CONFLICT, Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD_TWICE)
+"""The other reasons are warnings: any author of a Service can cause them."""
 
-@dataclass(frozen=True)
-class Notice:
-    """Something that the author of a Service should know. It names no other Service, which may be another tenant's."""
 
-    service: str
-    reason: str
-    message: str
+def problem(service: str, reason: Reason, message: str) -> Problem:
+    """Return a problem for the author of a Service. `message` names no other Service, which may be another tenant's."""
+    namespace, _, name = service.partition("/")
+    command = _COMMANDS.get(reason, f"kubectl describe service {name} --namespace {namespace}")
+    return Problem(reason, message, "", command, (), "error" if reason in _ERRORS else "warning", service)
 
 
 @dataclass(frozen=True)
@@ -31,7 +40,7 @@ class ServiceProgress:
     Attributes:
         pool: The pool that the stored addresses are from.
         leaving: The hosts that were known to be draining.
-        notices: Why Services lack an address.
+        problems: Why Services lack an address.
         unwritten: The number of Services whose status is not up to date.
         changed: Address → when its candidates last changed, in monotonic seconds.
         lapses: The nodes whose readiness is in doubt, by name.
@@ -40,7 +49,7 @@ class ServiceProgress:
 
     pool: ServiceLoadBalancer | None = None
     leaving: frozenset[str] = frozenset()
-    notices: tuple[Notice, ...] = ()
+    problems: tuple[Problem, ...] = ()
     unwritten: int = 0
     changed: dict[str, float] = field(default_factory=dict)
     lapses: dict[str, Lapse] = field(default_factory=dict)

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model import health
 from kubefort.model.addons import Addon
+from kubefort.model.health import Reason
 from kubefort.model.text import abridged
 from msgspec.structs import replace
 
@@ -148,7 +148,7 @@ class WaitForAddon(_AddonPhase):
         for each in addon_health.workloads_of(record, "error"):
             try:
                 problem = (await addon_health.check(api, each)).problem
-                if problem and (problem.reason, problem.severity) == (health.ADDON_UNSCHEDULABLE, "warning"):
+                if problem and (problem.reason, problem.severity) == (Reason.ADDON_UNSCHEDULABLE, "warning"):
                     warnings.append(f"{problem.message} ({problem.detail})")
                     continue
                 if problem:

@@ -1,4 +1,4 @@
-"""Decide what is wrong with a host. The coordinator groups the hosts by the result, and kfctl puts it into words."""
+"""Decide what is wrong with a host. The coordinator groups hosts by the result; kubefort.diagnosis gives it words."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from kubefort.model import reasons
-from kubefort.model.health import UNKNOWN
+from kubefort.model.health import Reason
 from kubefort.model.overview import HostGroup, HostOverview
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus
 
@@ -22,56 +22,59 @@ DELIVERY_S = 60.0
 class Concern(NamedTuple):
     """The same on all hosts with the same problem. `subject` names the component, check or certificate, if any."""
 
-    reason: str
+    reason: Reason
     subject: str = ""
     severity: Literal["error", "warning"] = "error"
 
 
 Evidence = Check | Condition | CertificateState | None
-DISCONNECTED = Concern("AgentDisconnected")
+DISCONNECTED = Concern(Reason.AGENT_DISCONNECTED)
 
 
 def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Concern, Evidence]]:
     """Yield each concern with the part of the status that shows it. `version` is the coordinator's."""
     status = host.status
     if host.contested:
-        yield Concern("IdentityContested"), None
+        yield Concern(Reason.IDENTITY_CONTESTED), None
         return
     if host.refusal:
-        yield Concern("HostRefused"), None
+        yield Concern(Reason.HOST_REFUSED), None
     if host.identity != "valid":
-        yield Concern("IdentityInvalid", host.identity), None
+        yield Concern(Reason.IDENTITY_INVALID, host.identity), None
     elif not host.connected:
         yield DISCONNECTED, None
     if status is None:
         if host.connected:
-            yield Concern("NoStatus"), None
+            yield Concern(Reason.NO_STATUS), None
         return
     for check in status.preflight or ():
-        yield Concern("PreflightFailed", check.name, check.severity), check
+        yield Concern(Reason.PREFLIGHT_FAILED, check.name, check.severity), check
     if host.connected and status.facts.addresses and host.address not in status.facts.addresses:
-        yield Concern("AddressLost"), None
+        yield Concern(Reason.ADDRESS_LOST), None
     for check in status.warnings:
-        yield Concern("HostCheckFailed", check.name, check.severity), check
+        yield Concern(Reason.HOST_CHECK_FAILED, check.name, check.severity), check
     if host.connected and abs(clock_ahead(host)) > MAX_CLOCK_SKEW_S:
-        yield Concern("ClockSkew"), None
+        yield Concern(Reason.CLOCK_SKEW), None
     for condition in status.conditions:
         if condition.failed:
-            yield Concern("ComponentUnhealthy", condition.name), condition
+            yield Concern(Reason.COMPONENT_UNHEALTHY, condition.name), condition
         elif condition.unknown:
-            yield Concern(UNKNOWN, condition.name, "warning"), condition
+            yield Concern(Reason.UNKNOWN, condition.name, "warning"), condition
     yield from _certificates(status, now)
     if host.paused_until > now:
-        yield Concern("HostPaused", "", "warning"), None
+        yield Concern(Reason.HOST_PAUSED, "", "warning"), None
     elif host.diverged:
-        yield Concern("HostDiverged"), None
+        yield Concern(Reason.HOST_DIVERGED), None
     elif not status.converged or status.observed_generation != host.generation:
         working = _is_working(host, status, now)
-        yield Concern("Converging", "", "warning") if working else Concern("NotConverged"), None
+        yield Concern(Reason.CONVERGING, "", "warning") if working else Concern(Reason.NOT_CONVERGED), None
     if status.version and version and status.version != version:
-        yield Concern("VersionMismatch", "", "warning"), None
+        yield Concern(Reason.VERSION_MISMATCH, "", "warning"), None
     if host.connected and status.reboot_required:
-        yield Concern("RebootUnresolved" if host.reboot_unresolved else "RebootRequired", "", "warning"), None
+        yield (
+            Concern(Reason.REBOOT_UNRESOLVED if host.reboot_unresolved else Reason.REBOOT_REQUIRED, "", "warning"),
+            None,
+        )
 
 
 def _is_working(host: HostOverview, status: NodeStatus, now: float) -> bool:
@@ -96,11 +99,11 @@ def clock_ahead(host: HostOverview) -> float:
 def _certificates(status: NodeStatus, now: float) -> Iterator[tuple[Concern, Evidence]]:
     for each in status.certificates:
         if 0 < each.not_after < now + EXPIRES_SOON_S:
-            yield Concern("CertificateExpiring", each.name, "warning"), each
+            yield Concern(Reason.CERTIFICATE_EXPIRING, each.name, "warning"), each
         if each.served == "another" and 0 < each.served_not_after < now + EXPIRES_SOON_S:
-            yield Concern("ServedCertificateExpiring", each.name), each
+            yield Concern(Reason.SERVED_CERTIFICATE_EXPIRING, each.name), each
         if each.bundled_with:
-            yield Concern("CARotationUnfinished", each.bundled_with, "warning"), each
+            yield Concern(Reason.CA_ROTATION_UNFINISHED, each.bundled_with, "warning"), each
 
 
 def next_change(host: HostOverview, now: float) -> float:

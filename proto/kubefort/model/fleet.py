@@ -12,7 +12,7 @@ import msgspec
 from kubefort.model import concerns, document, selector
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.document import Document
-from kubefort.model.health import AGENT_TIMEOUT, ClusterHealth
+from kubefort.model.health import ClusterHealth, Reason
 from kubefort.model.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
 from kubefort.model.status import Check
 
@@ -116,7 +116,7 @@ def row_of(host: HostOverview, now: float, version: str = "") -> Row:
 def _failed(health: ClusterHealth | None) -> dict[str, HostState]:
     failed: dict[str, HostState] = {}
     for each in reversed(health.problems if health else ()):
-        if each.reason == AGENT_TIMEOUT:
+        if each.reason == Reason.AGENT_TIMEOUT:
             failed |= dict.fromkeys(each.hosts, "Unknown")
         elif each.severity == "error":
             failed |= dict.fromkeys(each.hosts, "NotReady")

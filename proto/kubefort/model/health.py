@@ -1,7 +1,8 @@
-"""Results of an on-demand health check: what one agent found, and what the coordinator found in the whole cluster."""
+"""Problems and their reasons, and the results of a health check: of one agent, and of the whole cluster."""
 
 from __future__ import annotations
 
+import enum
 from typing import Literal
 
 from kubefort.model.status import AgentReport, Check, Condition
@@ -21,48 +22,103 @@ MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
 BUSY_GRACE_S = 60.0
 """On a busy host, timeouts are an error only after they have lasted this long without a single answer."""
 
-# Reasons that agents report. docs/concepts/health.md describes every reason.
-DNS_TIMEOUT = "DNSTimeout"
-DNS_FAILED = "DNSLookupFailed"
-LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
-SERVICE_UNREACHABLE = "ServiceUnreachable"
-NO_SERVICE_ROUTE = "NoRouteToServices"
-PROXY_UNHEALTHY = "KubeProxyUnhealthy"
-UNKNOWN = "HealthUnknown"
-CHECK_FAILED = "HealthCheckFailed"
-RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
-CONTAINERD_CONFIG = "ContainerdConfigIneffective"
-CONTAINERD_DROP_IN = "ContainerdDropIn"
-CONTAINERD_NOT_CHECKED = "ContainerdNotChecked"
 
-# Reasons that the coordinator reports.
-ADDON_CRASH_LOOP = "AddonCrashLoop"
-ADDON_CANNOT_START = "AddonCannotStart"
-ADDON_UNSCHEDULABLE = "AddonUnschedulable"
-ADDON_NOT_READY = "AddonNotReady"
-ADDON_MISSING = "AddonMissing"
-ADDON_FAILED = "AddonNotInstalled"
-ADDON_MODIFIED = "AddonModified"
-NODE_NOT_READY = "NodeNotReady"
-NETWORK_PLUGIN_MISSING = "NetworkPluginMissing"
-POLICY_NOT_ENFORCED = "NetworkPolicyNotEnforced"
-POD_SUBNET_LOW = "PodSubnetAlmostFull"
-KUBELET_CSR_PENDING = "KubeletCSRPending"
-API_NOT_CHECKED = "APICheckFailed"
-AGENT_TIMEOUT = "AgentNotResponding"
-PENDING = "HealthCheckPending"
+class Reason(enum.StrEnum):
+    """The kind of a Problem, for code, scripts and alert rules. docs/concepts/health.md describes each one."""
 
-# Reasons for Service addresses. All but the last are also reasons of Events on the Service.
-POOL_EXHAUSTED = "AddressPoolExhausted"
-ADDRESS_IN_USE = "AddressInUse"
-ADDRESS_NOT_IN_POOL = "AddressNotInPool"
-INVALID_ADDRESS_REQUEST = "InvalidAddressRequest"
-LEFT_TO_OTHER = "LeftToOtherLoadBalancer"
-ADDRESS_CONFLICT = "AddressConflict"
-NO_ELIGIBLE_NODE = "NoEligibleNode"
-ADDRESS_NOT_HELD = "AddressNotHeld"
-ADDRESS_HELD_TWICE = "AddressHeldTwice"
-SERVICES_NOT_WATCHED = "ServicesNotWatched"
+    # From the health check of an agent.
+    DNS_TIMEOUT = "DNSTimeout"
+    DNS_FAILED = "DNSLookupFailed"
+    LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
+    SERVICE_UNREACHABLE = "ServiceUnreachable"
+    NO_SERVICE_ROUTE = "NoRouteToServices"
+    PROXY_UNHEALTHY = "KubeProxyUnhealthy"
+    UNKNOWN = "HealthUnknown"
+    CHECK_FAILED = "HealthCheckFailed"
+    RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
+    CONTAINERD_CONFIG = "ContainerdConfigIneffective"
+    CONTAINERD_DROP_IN = "ContainerdDropIn"
+    CONTAINERD_NOT_CHECKED = "ContainerdNotChecked"
+
+    # From the health check of the coordinator.
+    ADDON_CRASH_LOOP = "AddonCrashLoop"
+    ADDON_CANNOT_START = "AddonCannotStart"
+    ADDON_UNSCHEDULABLE = "AddonUnschedulable"
+    ADDON_NOT_READY = "AddonNotReady"
+    ADDON_MISSING = "AddonMissing"
+    ADDON_FAILED = "AddonNotInstalled"
+    ADDON_MODIFIED = "AddonModified"
+    NODE_NOT_READY = "NodeNotReady"
+    NETWORK_PLUGIN_MISSING = "NetworkPluginMissing"
+    POLICY_NOT_ENFORCED = "NetworkPolicyNotEnforced"
+    POD_SUBNET_LOW = "PodSubnetAlmostFull"
+    KUBELET_CSR_PENDING = "KubeletCSRPending"
+    API_NOT_CHECKED = "APICheckFailed"
+    AGENT_TIMEOUT = "AgentNotResponding"
+    PENDING = "HealthCheckPending"
+
+    # Of Service addresses. All but the last are also reasons of Events on the Service.
+    POOL_EXHAUSTED = "AddressPoolExhausted"
+    ADDRESS_IN_USE = "AddressInUse"
+    ADDRESS_NOT_IN_POOL = "AddressNotInPool"
+    INVALID_ADDRESS_REQUEST = "InvalidAddressRequest"
+    LEFT_TO_OTHER = "LeftToOtherLoadBalancer"
+    ADDRESS_CONFLICT = "AddressConflict"
+    NO_ELIGIBLE_NODE = "NoEligibleNode"
+    ADDRESS_NOT_HELD = "AddressNotHeld"
+    ADDRESS_HELD_TWICE = "AddressHeldTwice"
+    SERVICES_NOT_WATCHED = "ServicesNotWatched"
+
+    # Of a host's last report; see kubefort.model.concerns.
+    IDENTITY_CONTESTED = "IdentityContested"
+    HOST_REFUSED = "HostRefused"
+    IDENTITY_INVALID = "IdentityInvalid"
+    AGENT_DISCONNECTED = "AgentDisconnected"
+    HOST_UNREACHABLE = "HostUnreachable"
+    NO_STATUS = "NoStatus"
+    PREFLIGHT_FAILED = "PreflightFailed"
+    HOST_CHECK_FAILED = "HostCheckFailed"
+    ADDRESS_LOST = "AddressLost"
+    CLOCK_SKEW = "ClockSkew"
+    COMPONENT_UNHEALTHY = "ComponentUnhealthy"
+    CERTIFICATE_EXPIRING = "CertificateExpiring"
+    SERVED_CERTIFICATE_EXPIRING = "ServedCertificateExpiring"
+    CA_ROTATION_UNFINISHED = "CARotationUnfinished"
+    HOST_PAUSED = "HostPaused"
+    HOST_DIVERGED = "HostDiverged"
+    CONVERGING = "Converging"
+    NOT_CONVERGED = "NotConverged"
+    VERSION_MISMATCH = "VersionMismatch"
+    REBOOT_REQUIRED = "RebootRequired"
+    REBOOT_UNRESOLVED = "RebootUnresolved"
+
+    # Of the whole cluster; see kubefort.diagnosis.
+    NO_CLUSTER = "NoCluster"
+    RESTORE_NOT_CONFIRMED = "RestoreNotConfirmed"
+    OPERATION_FAILED = "OperationFailed"
+    OPERATION_BLOCKED = "OperationBlocked"
+    ETCD_QUORUM_LOST = "EtcdQuorumLost"
+    EVEN_CONTROL_PLANE_COUNT = "EvenControlPlaneCount"
+    EXTERNAL_CSR_PENDING = "ExternalCSRPending"
+    VIP_NOT_RESPONDING = "VipNotResponding"
+    VIP_NOT_HELD = "VipNotHeld"
+    VIP_HELD_TWICE = "VipHeldTwice"
+    VIP_ROUTER_CONFLICT = "VipRouterConflict"
+    SNAPSHOT_MISSING = "SnapshotMissing"
+    SNAPSHOT_TOO_OLD = "SnapshotTooOld"
+    SNAPSHOT_NOT_UPLOADED = "SnapshotNotUploaded"
+    BACKUP_MISSING = "BackupMissing"
+    BACKUP_OUTDATED = "BackupOutdated"
+    REBOOT_STOPPED = "RebootStopped"
+    FLEET_CA_EXPIRING = "FleetCAExpiring"
+    FLEET_CA_ROTATION_UNFINISHED = "FleetCARotationUnfinished"
+    SINGLE_COORDINATOR = "SingleCoordinator"
+
+    # From `kfctl doctor` itself.
+    COORDINATOR_UNAVAILABLE = "CoordinatorUnavailable"
+    NO_BUNDLE = "NoBundle"
+    UNIT_NOT_RUNNING = "UnitNotRunning"
+    OPERATOR_CERTIFICATE_EXPIRING = "OperatorCertificateExpiring"
 
 
 class HostHealth(AgentReport, frozen=True):
@@ -83,20 +139,26 @@ class HostHealth(AgentReport, frozen=True):
 
 
 class Problem(AgentReport, frozen=True):
-    """A failed check, or one that could not run.
+    """Something that is wrong, or that could not be checked.
 
-    reason    a machine-readable CamelCase word
     detail    the cause, such as a pod's state and its last log line
     command   what to run next, one command per line
     hosts     the affected hosts; empty if the problem concerns the whole cluster
+    subject   the component, check, certificate or Service (namespace/name) that has the problem, if any
     """
 
-    reason: str
+    reason: Reason
     message: str
     detail: str = ""
     command: str = ""
     hosts: tuple[str, ...] = ()
     severity: Literal["error", "warning"] = "error"
+    subject: str = ""
+
+    @property
+    def host(self) -> str:
+        """The affected host if there is exactly one, otherwise empty."""
+        return self.hosts[0] if len(self.hosts) == 1 else ""
 
 
 class ClusterHealth(AgentReport, frozen=True):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Literal
 
-from kubefort.model.cluster import CAName, Cluster, RunMode, StoreKind, Taint
+from kubefort.model.cluster import CONTROL_PLANE, CAName, Cluster, RunMode, StoreKind, Taint
 from kubefort.model.document import Document
-from kubefort.model.health import ClusterHealth, Problem
+from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import Stage
 from kubefort.model.status import CertificateState, NodeStatus
@@ -82,7 +82,7 @@ class CertificateExpiry(Document, frozen=True):
 class HostGroup(Document, frozen=True):
     """All hosts with the same concern; see kubefort.model.concerns."""
 
-    reason: str
+    reason: Reason
     subject: str
     severity: Literal["error", "warning"]
     hosts: tuple[str, ...]
@@ -214,3 +214,18 @@ class Overview(Document, frozen=True):
         """Every host that the overview describes, once."""
         listed = {host.name for host in self.hosts}
         return (*self.hosts, *(host for host in self.other_hosts if host.name not in listed))
+
+    @property
+    def control_planes(self) -> tuple[HostOverview, ...]:
+        """The control-plane hosts that have joined."""
+        return tuple(host for host in self.known_hosts if host.role == CONTROL_PLANE and host.stage == "node")
+
+    @property
+    def running(self) -> list[OperationState]:
+        """The running operations, oldest first."""
+        return sorted((each for each in self.operations if each.status == "running"), key=lambda each: each.created)
+
+    @property
+    def failed(self) -> list[OperationState]:
+        """The operations that failed, and were not resumed, aborted or replaced."""
+        return [each for each in self.operations if each.status == "failed" and not each.superseded_by]

@@ -50,3 +50,11 @@ def printable_lines(text: str, limit: int = 1 << 20) -> str:
     lines = text[: limit + 1].replace("\t", " ").split("\n")
     text = "\n".join(printable(line, limit + 1) for line in lines)
     return text if len(text) <= limit else text[: max(0, limit - len(ELLIPSIS))] + ELLIPSIS
+
+
+def duration(seconds: float) -> str:
+    """Format a duration with kubectl's units: 12s, 3m, 5h, 2d."""
+    for size, unit in ((86400.0, "d"), (3600.0, "h"), (60.0, "m")):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f}{unit}"
+    return f"{max(0.0, seconds):.0f}s"

@@ -64,7 +64,7 @@ def frozen(operator: Operator, *commands: str) -> Iterator[None]:
 
 
 def unhealthy(found: list[dict[str, Any]]) -> set[str]:
-    return {each["summary"].split()[0] for each in found if each["reason"] == "ComponentUnhealthy"}
+    return {each["subject"] for each in found if each["reason"] == "ComponentUnhealthy"}
 
 
 def test_init_fails_while_coredns_crashes(operator: Operator) -> None:

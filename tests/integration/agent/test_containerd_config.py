@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
-from kubefort.model import health
 from kubefort.model.cluster import Registry
+from kubefort.model.health import Reason
 from kubefort.model.host_files import secret_name, with_sources
 from kubefort_agent.components import host_files
 from kubefort_agent.components.component import Context
@@ -161,10 +161,10 @@ async def test_runtime_in_a_drop_in_works_next_to_runc(containerd: RealContainer
     drop_in = place(host, DROP_IN, CASES["nvidia"])
     if containerd.release < "2":
         error, _ = await check_containerd(SPEC, host.root)
-        assert (error.name, error.severity, DROP_IN in error.message) == (health.CONTAINERD_CONFIG, "error", True)
+        assert (error.name, error.severity, DROP_IN in error.message) == (Reason.CONTAINERD_CONFIG, "error", True)
     await converge(host, needs)
     found = [(each.name, DROP_IN in each.message) for each in await check_containerd(SPEC, host.root)]
-    assert all(each == (health.CONTAINERD_DROP_IN, True) for each in found)
+    assert all(each == (Reason.CONTAINERD_DROP_IN, True) for each in found)
     assert found or containerd.release >= "2"
     resource = await converge(host)
     check_keys(containerd, runtimes=("runc", "nvidia"))

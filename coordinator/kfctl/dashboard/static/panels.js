@@ -13,7 +13,7 @@ export function Findings({ findings, total = findings.length, more }) {
     ${findings.map((each) => html`<details key=${each.key} class="finding">
       <summary>
         <${Status} word=${each.severity} />
-        <span>${each.host && html`<b>${each.host}: </b>`}${each.summary}</span>
+        <span>${each.host && html`<b>${each.host}: </b>`}${each.message}</span>
         <span class="muted cause">${each.detail.split("\n")[0]}</span>
       </summary>
       <dl>

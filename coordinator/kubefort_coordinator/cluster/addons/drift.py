@@ -8,9 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
-from kubefort.model import health
 from kubefort.model.addons import Addon, AddonArguments
-from kubefort.model.health import Problem
+from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import AddonOverview
 from kubefort.system.retry import within
 from msgspec.structs import replace
@@ -69,15 +68,15 @@ async def refresh(coordinator: Coordinator) -> None:
 async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
     """Compare an installed add-on with the cluster. Raises the client's errors."""
     name = f"add-on {record.name}"
-    modified = Drift(Problem(health.ADDON_MODIFIED, f"{name} was changed outside Kubefort, or restored", "", _APPLY))
+    modified = Drift(Problem(Reason.ADDON_MODIFIED, f"{name} was changed outside Kubefort, or restored", "", _APPLY))
     if record.release is not None:
         history = await releases.history(api, record.namespace, record.name)
         if not history:
             detail = "its Helm release does not exist"
-            return Drift(Problem(health.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY))
+            return Drift(Problem(Reason.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY))
         if history[-1].status != "deployed":
             detail = f"the status of its Helm release is {history[-1].status}"
-            return Drift(Problem(health.ADDON_FAILED, f"{name} is not deployed", detail, _APPLY))
+            return Drift(Problem(Reason.ADDON_FAILED, f"{name} is not deployed", detail, _APPLY))
         if history[-1].uid != record.release.revision:
             return modified
     lives, key = await inventory.lasting(api, record), inventory.digest_annotation(record.name)
@@ -86,7 +85,7 @@ async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
         return modified
     if missing := tuple(ref for ref, live in lives.items() if live is None):
         detail = f"missing: {format_names([*map(str, missing)])}"
-        return Drift(Problem(health.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY), missing)
+        return Drift(Problem(Reason.ADDON_MISSING, f"{name} is incomplete", detail, _APPLY), missing)
     return Drift()
 
 
@@ -142,7 +141,7 @@ def problems(coordinator: Coordinator) -> Iterator[Problem]:
     """Yield a problem for each add-on that is not as cluster.yaml lists it. Uses the result of the last `check`."""
     for each in overview(coordinator):
         if each.pending:
-            unfinished = Problem(health.ADDON_FAILED, f"add-on {each.name} has pending changes", each.pending, _APPLY)
+            unfinished = Problem(Reason.ADDON_FAILED, f"add-on {each.name} has pending changes", each.pending, _APPLY)
             yield coordinator.addon_drift.get(each.name, unfinished)
 
 

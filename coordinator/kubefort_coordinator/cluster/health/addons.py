@@ -11,10 +11,9 @@ from typing import Literal
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
-from kubefort.model import health
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
-from kubefort.model.health import Problem
+from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
 
@@ -37,7 +36,7 @@ _CANNOT_START = (
     *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
     *("CreateContainerConfigError", "CreateContainerError", "RunContainerError"),
 )
-_WORST_FIRST = (health.ADDON_CRASH_LOOP, health.ADDON_CANNOT_START, health.ADDON_NOT_READY, health.ADDON_UNSCHEDULABLE)
+_WORST_FIRST = (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START, Reason.ADDON_NOT_READY, Reason.ADDON_UNSCHEDULABLE)
 
 
 @dataclass(frozen=True)
@@ -69,7 +68,7 @@ class AddonState:
 class PodFault:
     """Why a pod is not ready. `container` is the one whose log explains it, if any."""
 
-    reason: str
+    reason: Reason
     pod: str
     state: str
     container: str = ""
@@ -110,7 +109,7 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
     if workload is None:
         command = f"kubectl -n {addon.namespace} get {addon.kind.lower()}s"
         missing = Problem(
-            health.ADDON_MISSING, f"{addon} does not exist", "", command, (), addon.if_missing or "warning"
+            Reason.ADDON_MISSING, f"{addon} does not exist", "", command, (), addon.if_missing or "warning"
         )
         return AddonState(addon, None, missing if addon.if_missing else None)
     ready, wanted = workloads.counts(workload)
@@ -118,7 +117,7 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
     unavailable = status.get("unavailableReplicas") or status.get("numberUnavailable")
     if not status.get("observedGeneration"):
         message, command = f"{addon} has no pods yet", "kfctl logs kube-controller-manager --tail 50"
-        return AddonState(addon, 0, Problem(health.ADDON_NOT_READY, message, "", command))
+        return AddonState(addon, 0, Problem(Reason.ADDON_NOT_READY, message, "", command))
     if (ready >= wanted and not unavailable) or (node and not own and ready):
         return AddonState(addon, ready)
     labels = ",".join(f"{key}={value}" for key, value in workload["spec"]["selector"].get("matchLabels", {}).items())
@@ -147,14 +146,14 @@ async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> li
 
 def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> Problem:
     """Pods that fail are an error. Pods that are only starting or pending are a warning while another one is ready."""
-    reason, kubectl = fault.reason if fault else health.ADDON_NOT_READY, f"kubectl -n {addon.namespace}"
+    reason, kubectl = fault.reason if fault else Reason.ADDON_NOT_READY, f"kubectl -n {addon.namespace}"
     workload = f"{addon.kind.lower()}/{addon.name}"
     commands = [f"{kubectl} describe {f'pod/{fault.pod}' if fault else workload}"]
     if fault is not None and fault.container:
         commands = [f"{kubectl} logs {fault.pod} -c {_argument(fault.container)}"]
         commands += [f"{kubectl} edit configmap coredns    # if the Corefile is the cause"] if addon == COREDNS else []
         commands += [f"{kubectl} rollout restart {workload}    # after you have fixed the cause"]
-    failing = reason in (health.ADDON_CRASH_LOOP, health.ADDON_CANNOT_START)
+    failing = reason in (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START)
     return Problem(
         reason,
         f"{addon} has {ready} of {wanted} pods ready",
@@ -176,7 +175,7 @@ def pod_fault(pod: Object) -> PodFault | None:
         return None
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":
-            return PodFault(health.ADDON_UNSCHEDULABLE, name, one_line(f"Pending: {condition.get('message', '')}"))
+            return PodFault(Reason.ADDON_UNSCHEDULABLE, name, one_line(f"Pending: {condition.get('message', '')}"))
     node, state = pod.get("spec", {}).get("nodeName"), "not ready" if status.get("phase") == "Running" else "Pending"
     where = f" on {node}" if node else ""
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
@@ -188,12 +187,12 @@ def pod_fault(pod: Object) -> PodFault | None:
             cause = f"{last.get('reason', 'Error')}, exit code {last.get('exitCode')}"
             suffix = f" {quoted('termination message', last['message'])}" if last.get("message") else ""
             text = f"CrashLoopBackOff{where} ({cause}, restarts: {restarts}){suffix}"
-            return PodFault(health.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
+            return PodFault(Reason.ADDON_CRASH_LOOP, name, one_line(text), container["name"])
         if waiting.get("reason") in _CANNOT_START:
             text = f"{waiting['reason']}{where} {quoted('the kubelet says', waiting.get('message', ''))}"
-            return PodFault(health.ADDON_CANNOT_START, name, one_line(text))
+            return PodFault(Reason.ADDON_CANNOT_START, name, one_line(text))
         state = waiting.get("reason") or state
-    return PodFault(health.ADDON_NOT_READY, name, one_line(state + where))
+    return PodFault(Reason.ADDON_NOT_READY, name, one_line(state + where))
 
 
 async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault) -> str:
@@ -238,12 +237,12 @@ async def check_nodes(
         detail = one_line(states[hosts[0]][1]) if hosts[0] in states else f"the Node {hosts[0]} does not exist"
         command = f"kubectl describe node {hosts[0]}\nkfctl logs kubelet --host {hosts[0]} --tail 50"
         found.append(
-            Problem(health.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, command, hosts)
+            Problem(Reason.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, command, hosts)
         )
     if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
         message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
         detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
-        found.append(Problem(health.NODE_NOT_READY, message, detail, command, hosts, "warning"))
+        found.append(Problem(Reason.NODE_NOT_READY, message, detail, command, hosts, "warning"))
     return found + await _check_serving_requests(api, {name for name in states if name not in known})
 
 
@@ -262,4 +261,4 @@ async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str])
     )
     command = f"kubectl describe csr {name}    # check the names\nkubectl certificate approve {name}"
     detail = "kubectl logs and exec fail on a node that has no valid certificate"
-    return [Problem(health.KUBELET_CSR_PENDING, message, detail, command, hosts, "warning")]
+    return [Problem(Reason.KUBELET_CSR_PENDING, message, detail, command, hosts, "warning")]

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from kubefort.model import fleet, health
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import ClusterHealth, HostHealth, Problem
+from kubefort.model.health import ClusterHealth, HostHealth, Problem, Reason
 from kubefort.model.status import Check
 from msgspec.structs import replace
 
@@ -90,7 +90,7 @@ class Checker:
         problems += (*api.problems, *await cluster.downgrade_dns_failures(coordinator, api.states, found))
         if unchecked:
             message, detail = f"not checked yet: {format_names(unchecked)}", "the agent has just started"
-            problems.append(Problem(health.PENDING, message, detail, "kfctl doctor", tuple(unchecked), "warning"))
+            problems.append(Problem(Reason.PENDING, message, detail, "kfctl doctor", tuple(unchecked), "warning"))
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
         return answers.answered, ClusterHealth(tuple(problems), len(answers.answered), round(age))
@@ -131,7 +131,7 @@ class Checker:
             return previous, self._api.age
         message = "nodes and add-ons are still being checked through the Kubernetes API"
         detail = f"the result shown is {self._api.age:.0f} s old" if previous else "there is no result yet"
-        pending = Problem(health.PENDING, message, detail, "kfctl doctor    # waits for the result", (), "warning")
+        pending = Problem(Reason.PENDING, message, detail, "kfctl doctor    # waits for the result", (), "warning")
         if previous is None:
             return cluster.ApiResult([], [pending]), 0.0
         return previous._replace(problems=[*previous.problems, pending]), self._api.age
@@ -168,14 +168,14 @@ class Checker:
         """Report the nodes of a small fleet that are connected now, but were not when the check reached them."""
         if not _is_small(rows):
             return found
-        reasons = (health.AGENT_TIMEOUT, health.PENDING)
+        reasons = (Reason.AGENT_TIMEOUT, Reason.PENDING)
         asked = {*answered, *(name for each in found.problems if each.reason in reasons for name in each.hosts)}
         others = (row.name for row in rows if row.state != "Unreachable" and row.name not in asked)
         names = tuple(name for name in others if self._coordinator.records.require_host(name).stage == "node")
         if not names:
             return found
         message, why = f"could not check {format_names(names)}", "kubefort-agent was disconnected when the check began"
-        problem = Problem(health.AGENT_TIMEOUT, message, why, "kfctl doctor    # check again", names, "warning")
+        problem = Problem(Reason.AGENT_TIMEOUT, message, why, "kfctl doctor    # check again", names, "warning")
         return replace(found, problems=(problem, *found.problems))
 
 
@@ -185,7 +185,7 @@ def _is_small(rows: Sequence[fleet.Row]) -> bool:
 
 def _is_certain(reason: str, severity: str) -> bool:
     """Return whether a problem is an error whatever the API says. Its result can make a DNS failure a warning."""
-    return severity == "error" and reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)
+    return severity == "error" and reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED)
 
 
 def _has_error(row: fleet.Row) -> bool:

@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError, TimedOut
-from kubefort.model import health
-from kubefort.model.health import Problem
+from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
@@ -72,7 +71,7 @@ async def check_api(coordinator: Coordinator) -> ApiResult:
     except (KubefortError, TimeoutError) as error:
         detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
         message = "nodes and add-ons could not be checked through the Kubernetes API"
-        problem = Problem(health.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")
+        problem = Problem(Reason.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")
         return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
 
 
@@ -110,12 +109,12 @@ async def downgrade_dns_failures(
 
 
 async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: str) -> str:
-    if reason not in (health.DNS_TIMEOUT, health.DNS_FAILED):
+    if reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED):
         return ""
     if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
         return "this adopted cluster has no CoreDNS Deployment"
     network = coordinator.records.require_cluster().cluster.pod_network
-    if reason != health.DNS_TIMEOUT or not coredns.ready or network == "routed":
+    if reason != Reason.DNS_TIMEOUT or not coredns.ready or network == "routed":
         return ""
     if network == "external" or await _has_network_policies(coordinator):
         return "CoreDNS is ready, and a network policy may block queries from hosts, so test DNS from a pod"

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kubefort.model import health
-from kubefort.model.health import HostHealth, Problem
+from kubefort.model.health import HostHealth, Problem, Reason
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
 
@@ -37,28 +37,30 @@ FAIR_SHARE = 0.2
 _DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
 _PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
 _FIREWALL = "on {host}: ip route; nft list ruleset    # check the routes to pods, and the firewall"
-_TEXTS = {
-    # reason: message, command
-    health.DNS_TIMEOUT: ("cluster DNS does not respond", f"{_DNS}\n{_FIREWALL}"),
-    health.UNKNOWN: ("a check got no answer in time, probably because of the load", "on {host}: uptime; top"),
-    health.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
-    health.LOCAL_DNS_FAILED: (
+_AGENT_LOGS = "kfctl logs kubefort-agent --host {host}"
+_TEXTS: dict[str, tuple[str, str]] = {
+    # the reasons that an agent may report: message, command
+    Reason.CHECK_FAILED: ("the agent could not run its health check", _AGENT_LOGS),
+    Reason.DNS_TIMEOUT: ("cluster DNS does not respond", f"{_DNS}\n{_FIREWALL}"),
+    Reason.UNKNOWN: ("a check got no answer in time, probably because of the load", "on {host}: uptime; top"),
+    Reason.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
+    Reason.LOCAL_DNS_FAILED: (
         "the DNS server in kubelet's clusterDNS setting fails",
         "kubectl -n kube-system get pods -o wide    # install or repair the node-local DNS cache",
     ),
-    health.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
-    health.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
-    health.RUNTIME_UNHEALTHY: ("the container runtime does not respond", "kfctl doctor {host}"),
-    health.CONTAINERD_CONFIG: (
+    Reason.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
+    Reason.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
+    Reason.RUNTIME_UNHEALTHY: ("the container runtime does not respond", "kfctl doctor {host}"),
+    Reason.CONTAINERD_CONFIG: (
         "containerd's configuration lacks settings that the cluster needs",
         "on {host}: containerd config dump    # shows the effective configuration",
     ),
-    health.CONTAINERD_DROP_IN: (
+    Reason.CONTAINERD_DROP_IN: (
         "a drop-in overrides containerd's configuration",
         "on {host}: move the drop-in's settings into containerd's main configuration file",
     ),
-    health.CONTAINERD_NOT_CHECKED: ("containerd's configuration was not checked", "on {host}: containerd config dump"),
-    health.NO_SERVICE_ROUTE: (
+    Reason.CONTAINERD_NOT_CHECKED: ("containerd's configuration was not checked", "on {host}: containerd config dump"),
+    Reason.NO_SERVICE_ROUTE: (
         "cluster DNS and Services were not checked: no route to the service subnet",
         "on {host}: ip route    # add a default route, or a route to the service subnet",
     ),
@@ -139,20 +141,20 @@ def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> li
     if hosts := tuple(sorted({*answers.timed_out} - stuck)):
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
         detail, command = "the host may be busy; the previous result is shown", f"kfctl doctor {hosts[0]}"
-        found.append(Problem(health.AGENT_TIMEOUT, message, detail, command, hosts, "warning"))
+        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, command, hosts, "warning"))
     if hosts := tuple(sorted(stuck)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = "no answer to a health check, so the reported state may be out of date"
         command = f"on {hosts[0]}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
-        found.append(Problem(health.AGENT_TIMEOUT, message, detail, command, hosts))
+        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, command, hosts))
     if hosts := tuple(sorted(answers.checking)):
         message, command = f"the health check has not finished on {format_names(hosts)}", f"kfctl doctor {hosts[0]}"
         detail = "a check is slow if something does not respond; the previous result is shown"
-        found.append(Problem(health.PENDING, message, detail, command, hosts, "warning"))
+        found.append(Problem(Reason.PENDING, message, detail, command, hosts, "warning"))
     if hosts := tuple(sorted(answers.skipped)):
         message, detail = f"there was no time to check {format_names(hosts)}", "the previous results are shown"
         command = "kfctl doctor    # continues with these hosts"
-        found.append(Problem(health.PENDING, message, detail, command, hosts, "warning"))
+        found.append(Problem(Reason.PENDING, message, detail, command, hosts, "warning"))
     return found
 
 
@@ -165,11 +167,11 @@ def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
     found = []
     for reason, checks in by_reason.items():
         hosts = tuple(sorted(checks, key=lambda name: checks[name].severity != "error"))
-        message, command = _TEXTS.get(reason, (f"the check {reason} fails", "kfctl logs kubefort-agent --host {host}"))
+        message, command = _TEXTS.get(reason, (f"the check {reason} fails", _AGENT_LOGS))
         first, command = checks[hosts[0]], command.format(host=hosts[0])
         found.append(
             Problem(
-                reason,
+                Reason(reason) if reason in _TEXTS else Reason.HOST_CHECK_FAILED,
                 f"{message} on {format_names(hosts)}",
                 one_line(first.message, 400),
                 command,

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kubefort.model import health
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
-from kubefort.model.health import Problem
+from kubefort.model.health import Problem, Reason
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.pod_subnets import NO_POD_CIDR, capacities
@@ -34,7 +33,7 @@ def lacks_plugin(node: Object | None) -> bool:
 
 def plugin_missing(hosts: Sequence[str]) -> Problem:
     return Problem(
-        health.NETWORK_PLUGIN_MISSING,
+        Reason.NETWORK_PLUGIN_MISSING,
         f"no network plugin runs on {format_names(hosts)}",
         "with `podNetwork: external`, a node is not Ready until you install one, such as Calico, Cilium or flannel",
         "kubectl apply -f PLUGIN.yaml    # configure it with the pod subnet that `kfctl status` shows\n"
@@ -48,7 +47,7 @@ def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
     effect = "no host can join" if cluster.pod_network == "routed" else NO_POD_CIDR
     return [
         Problem(
-            health.POD_SUBNET_LOW,
+            Reason.POD_SUBNET_LOW,
             f"pod subnet {subnet} holds {capacity} hosts, and {hosts} are enrolled",
             f"podSubnets cannot be changed, and once the subnet is full, {effect}",
             "kfctl node remove NAME    # or plan a new cluster with a larger subnet",
@@ -83,4 +82,4 @@ async def check_policies(api: KubernetesClient, pod_network: str) -> list[Proble
         cause = "no ready DaemonSet runs a known implementation, such as Calico or Cilium; flannel alone has none"
     command = "install kube-network-policies, or kube-router with only --run-firewall; both work with any pod network"
     message = f"network policies are not enforced: {format_names(names)}"
-    return [Problem(health.POLICY_NOT_ENFORCED, message, cause, command, severity="warning")]
+    return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, command, severity="warning")]

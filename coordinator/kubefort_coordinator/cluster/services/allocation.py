@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from kubefort.model import health
+from kubefort.model.health import Problem, Reason
 from kubefort.model.service_addresses import (
     ADDRESSES_ANNOTATION,
     SHARING_ANNOTATION,
@@ -19,7 +19,7 @@ from kubefort.model.service_addresses import (
 )
 
 from kubefort_coordinator.clients.kubernetes.services import Service
-from kubefort_coordinator.desired.service_progress import Notice
+from kubefort_coordinator.desired.service_progress import problem
 
 
 @dataclass
@@ -29,12 +29,12 @@ class Allocation:
     Attributes:
         addresses: Service → what its status must list. A Service that is not Kubefort's to change is missing.
         owners: Address → the Services that have it, the one that had it first at the front.
-        notices: Why Services lack an address.
+        problems: Why Services lack an address.
     """
 
     addresses: dict[str, tuple[str, ...]] = field(default_factory=dict)
     owners: dict[str, list[Service]] = field(default_factory=dict)
-    notices: list[Notice] = field(default_factory=list)
+    problems: list[Problem] = field(default_factory=list)
 
 
 def allocate(
@@ -60,13 +60,13 @@ def allocate(
             try:
                 wants.append(_Want(service, _requests(service)))
             except ValueError as error:
-                result.notices.append(Notice(service.key, health.INVALID_ADDRESS_REQUEST, str(error)))
+                result.problems.append(problem(service.key, Reason.INVALID_ADDRESS_REQUEST, str(error)))
         elif own:
             result.addresses[service.key] = ()
         else:
             foreign.update(service.ingress)
             if left:
-                result.notices.append(Notice(service.key, health.LEFT_TO_OTHER, left))
+                result.problems.append(problem(service.key, Reason.LEFT_TO_OTHER, left))
     _Allocator(usable, recorded, foreign).run(wants, result)
     return result
 
@@ -182,7 +182,7 @@ class _Allocator:
             if address not in requested:
                 self._unrequested[_family(address)].append(address)
         for want in wants:
-            result.notices += self._complete(want)
+            result.problems += self._complete(want)
             got = (want.got[family] for family in want.service.families if family in want.got)
             result.addresses[want.service.key] = tuple(got)
         result.owners = {address: [each.service for each in owners] for address, owners in self._owners.items()}
@@ -203,7 +203,7 @@ class _Allocator:
     def _objection(self, want: _Want, address: str) -> str:
         return next(filter(None, (_why_not_shared(want, each, address) for each in self._owners.get(address, ()))), "")
 
-    def _complete(self, want: _Want) -> Iterator[Notice]:
+    def _complete(self, want: _Want) -> Iterator[Problem]:
         """Give a Service the addresses that it lacks. With RequireDualStack, it gets all of them or none."""
         service = want.service
         chosen = {family: want.requests.get(family) or self._next(want, family) for family in want.missing}
@@ -214,13 +214,13 @@ class _Allocator:
             if address := want.requests.get(family):
                 if address in self._usable:
                     parts = (f"{address} is in use by another Service", self._objection(want, address))
-                    yield Notice(service.key, health.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
+                    yield problem(service.key, Reason.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
                 else:
-                    yield Notice(service.key, health.ADDRESS_NOT_IN_POOL, f"{address} is not an address of the pool")
+                    yield problem(service.key, Reason.ADDRESS_NOT_IN_POOL, f"{address} is not an address of the pool")
             elif family in self._families:
-                yield Notice(service.key, health.POOL_EXHAUSTED, f"the pool has no free IPv{family} address")
+                yield problem(service.key, Reason.POOL_EXHAUSTED, f"the pool has no free IPv{family} address")
             elif service.needs_all or not want.got:
-                yield Notice(service.key, health.POOL_EXHAUSTED, f"the pool has no IPv{family} addresses")
+                yield problem(service.key, Reason.POOL_EXHAUSTED, f"the pool has no IPv{family} addresses")
 
     def _next(self, want: _Want, family: int) -> str:
         """Return an address that the Service can share, or the first free one that no Service requests, or ""."""

@@ -89,7 +89,7 @@ def decide(
     term = record.term if complete or stored is None else stored.term
     _store(coordinator, ServicesRecord(tuple(sorted(new, key=_order)), term), hosts)
     progress = coordinator.services
-    progress.pool, progress.notices = pool, tuple(allocation.notices)
+    progress.pool, progress.problems = pool, tuple(allocation.problems)
     progress.changed = {address: time for address, time in progress.changed.items() if address in owners}
     if complete:
         progress.leaving = frozenset(host.name for host in hosts if host.cordon is not None)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from kubefort.model import health
-from kubefort.model.health import Problem
+from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import ServiceAddressOverview
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.status import ServiceAddressStatus
+from msgspec.structs import replace
 
 from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.service_addresses import by_node
-from kubefort_coordinator.desired.service_progress import Notice
+from kubefort_coordinator.desired.service_progress import problem
 from kubefort_coordinator.state.records import HostRecord
 
 SETTLE_S = 10.0
@@ -22,16 +22,6 @@ SETTLE_S = 10.0
 MOVE_TIMEOUT_S = 60.0
 """The longest that a drain waits for addresses. The former holder serves its connections for 30 s."""
 MAX_PROBLEMS = 50
-
-_COMMANDS = {
-    health.POOL_EXHAUSTED: "add addresses to serviceLoadBalancer in cluster.yaml, then: kfctl apply",
-    health.ADDRESS_CONFLICT: "find the machine with this MAC address\n"
-    "switch off a removed or revoked host, and uninstall a former load balancer",
-    health.ADDRESS_NOT_HELD: "kfctl vip status\non these nodes: journalctl -u kubefort-vip -n 50",
-    health.ADDRESS_HELD_TWICE: "kfctl vip status\ncheck that VRRP (IP protocol 112) passes between these nodes",
-}
-_ERRORS = (health.ADDRESS_CONFLICT, health.ADDRESS_NOT_HELD, health.ADDRESS_HELD_TWICE)
-"""The other reasons are warnings: any author of a Service can cause them."""
 
 
 def reported(coordinator: Coordinator, name: str) -> ServiceAddressStatus | None:
@@ -110,21 +100,21 @@ def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
     )
 
 
-def notices(coordinator: Coordinator) -> Iterator[Notice]:
-    """Yield a notice for each address that does not have exactly one holder."""
+def faults(coordinator: Coordinator) -> Iterator[Problem]:
+    """Yield a problem for each address that does not have exactly one holder."""
     reports = Reports(coordinator)
     for entry in coordinator.records.service_addresses():
         if not is_settling(coordinator, entry.address) and (found := _fault(entry, reports)):
-            yield from (Notice(service, *found) for service in entry.services)
+            yield from (problem(service, *found) for service in entry.services)
 
 
-def _fault(entry: ServiceAddress, reports: Reports) -> tuple[str, str] | None:
+def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None:
     address, holders, nodes = entry.address, reports.holders(entry), reports.of(*entry.candidates)
     if len(holders) > 1:
-        return health.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
+        return Reason.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
     for each in nodes:
         if mac := each.conflicts.get(address):
-            return health.ADDRESS_CONFLICT, f"{each.name} reports that another machine ({mac}) answers for {address}"
+            return Reason.ADDRESS_CONFLICT, f"{each.name} reports that another machine ({mac}) answers for {address}"
     if not all(each.known for each in nodes):  # a disconnected host is a finding of its own
         return None
     if holders:
@@ -132,13 +122,13 @@ def _fault(entry: ServiceAddress, reports: Reports) -> tuple[str, str] | None:
         if not all(address in each.unable for each in reports.of(*entry.candidates, *entry.draining)):
             return None
         if entry.health_check_node_port:
-            return health.NO_ELIGIBLE_NODE, f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint"
-        return health.ADDRESS_NOT_HELD, f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address"
+            return Reason.NO_ELIGIBLE_NODE, f"{holders[0]} keeps {address}, but no eligible node has a ready endpoint"
+        return Reason.ADDRESS_NOT_HELD, f"{holders[0]} keeps {address}, but kube-proxy has no rules for the address"
     if entry.health_check_node_port and all(address in each.unable for each in nodes):
-        return health.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
+        return Reason.NO_ELIGIBLE_NODE, f"no node holds {address}: no eligible node has a ready endpoint"
     if not nodes:
-        return health.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
-    return health.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} holds {address}"
+        return Reason.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
+    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} holds {address}"
 
 
 def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
@@ -149,20 +139,11 @@ def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
             "changes to Services of type LoadBalancer are not applied",
             "kfctl logs kube-apiserver --tail 50",
         )
-        found.append(Problem(health.SERVICES_NOT_WATCHED, message, progress.error, command, severity="warning"))
-    every = sorted((*notices(coordinator), *progress.notices), key=lambda each: each.reason not in _ERRORS)
-    for number, each in enumerate(every[:MAX_PROBLEMS], 1):
-        namespace, _, name = each.service.partition("/")
-        command = _COMMANDS.get(each.reason, f"kubectl describe service {name} --namespace {namespace}")
-        more = (
-            f"{len(every) - number} more problems of Services are not shown"
-            if len(every) > number == MAX_PROBLEMS
-            else ""
-        )
-        message = f"Service {each.service}: {each.message}"
-        found.append(
-            Problem(each.reason, message, more, command, severity="error" if each.reason in _ERRORS else "warning")
-        )
+        found.append(Problem(Reason.SERVICES_NOT_WATCHED, message, progress.error, command, severity="warning"))
+    every = sorted((*faults(coordinator), *progress.problems), key=lambda each: each.severity != "error")
+    found += (replace(each, message=f"Service {each.subject}: {each.message}") for each in every[:MAX_PROBLEMS])
+    if (more := len(every) - MAX_PROBLEMS) > 0:
+        found[-1] = replace(found[-1], detail=f"{more} more problems of Services are not shown")
     return tuple(found)
 
 

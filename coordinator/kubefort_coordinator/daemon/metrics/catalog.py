@@ -40,6 +40,11 @@ RPCS_TIMED = _add("coordinator_unary_rpcs_finished_total", "method", "Finished c
 RPC_SECONDS = _add("coordinator_unary_rpc_seconds_total", "method", "Time that those calls took.")
 
 CLUSTER = _add("cluster_info", "name kubernetes_version", "Always 1.")
+PROBLEM = _add(
+    "problem",
+    "reason severity",
+    "1 for each reason that kfctl doctor would report, except those that need a health check.",
+)
 HOSTS = _add("hosts", "role state", "Hosts in each state, according to their last reports.")
 APPLIED = _add(
     "resources_applied_total",
@@ -53,7 +58,6 @@ PROGRESS = _add(
     "operation_progress_timestamp_seconds", "kind", "When the slowest running operation last started or ended a phase."
 )
 VIP_HOLDERS = _add("cluster_vip_holders", "", "Hosts that report holding the virtual IP. Absent without a virtual IP.")
-VIP_UNKNOWN = _add("cluster_vip_unknown_hosts", "", "Hosts that might hold the virtual IP, but cannot be asked.")
 ADDRESS_HOLDERS = _add("service_address_holders", "address service", "Hosts that report holding a Service address.")
 ADDRESS_PROBLEMS = _add("service_address_problems", "reason", "Problems of Service addresses, as in kfctl doctor.")
 FLEET_CA_EXPIRY = _add("fleet_ca_expiration_timestamp_seconds", "", "Expiry of the fleet CA.")
@@ -63,9 +67,6 @@ UPLOAD = _add(
 )
 SNAPSHOT_INTERVAL = _add("etcd_snapshot_interval_seconds", "", "Interval of scheduled snapshots, or 0 if they are off.")
 BACKUP = _add("backup_timestamp_seconds", "", "When the last coordinator backup was made, or 0.")
-BACKUP_OUTDATED = _add(
-    "backup_outdated", "", "1 if there is no backup, or if keys, access, hosts or settings changed since."
-)
 
 HOST = _add("host_info", "host role kubernetes_version agent_version", "Always 1.")
 CONNECTED = _add("host_connected", "host", "1 if the agent is connected.")

@@ -9,32 +9,33 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import kubefort
-from kubefort.errors import Refused
-from kubefort.model import health
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.fleet import STATES, host_state
-from kubefort.model.overview import HostOverview
+from kubefort.diagnosis import vip
+from kubefort.diagnosis.cluster import findings, newest_snapshot
+from kubefort.model.cluster import CONTROL_PLANE, EtcdSnapshots
+from kubefort.model.fleet import NO_HOSTS, STATES, Row, row_of, with_hosts
+from kubefort.model.health import Reason
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import HostOverview, Overview
 from kubefort.system import paths
+from msgspec.structs import replace
 
-from kubefort_coordinator.cluster import backup_coverage, fleet_ca, vip
+from kubefort_coordinator.cluster import fleet_view
 from kubefort_coordinator.cluster.services import holders
-from kubefort_coordinator.cluster.snapshots import listed
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.metrics import catalog, hosts
 from kubefort_coordinator.daemon.metrics.catalog import Sample
 from kubefort_coordinator.daemon.metrics.page import Page
 from kubefort_coordinator.daemon.server import Server
-from kubefort_coordinator.desired.render import running_version
 from kubefort_coordinator.engine import journal
 from kubefort_coordinator.state.records import ClusterRecord, OperationRecord
 
 BATCH = 100
 """Hosts that are rendered before the event loop runs other work."""
-FAILURES_CHECKED = 10
-"""The newest failed operations of each kind that count. Each one is compared with the whole journal."""
+STOPPED_CHECKED = 10
+"""The newest failed or paused operations of each kind that count. Each one is compared with the whole journal."""
 
 _VERSIONS = hosts.Versions()
-_ADDRESS_FAULTS = (health.ADDRESS_NOT_HELD, health.ADDRESS_HELD_TWICE, health.ADDRESS_CONFLICT, health.POOL_EXHAUSTED)
+_ADDRESS_FAULTS = (Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD_TWICE, Reason.ADDRESS_CONFLICT, Reason.POOL_EXHAUSTED)
 
 
 def own(directory: Path, server: Server | None, client_expiry: float) -> Iterator[Sample]:
@@ -68,108 +69,95 @@ def own(directory: Path, server: Server | None, client_expiry: float) -> Iterato
 async def fleet(coordinator: Coordinator) -> list[bytes]:
     """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile."""
     page, cluster = Page(), coordinator.records.cluster()
-    page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in fleet_ca.certificates(coordinator)), ())])
     page.add((catalog.APPLIED, count, (reason,)) for reason, count in coordinator.events.applied.items())
-    await _add_hosts(page, coordinator, cluster)
-    await _add_operations(page, coordinator)
+    described, rows = await _add_hosts(page, coordinator, cluster)
+    overview = fleet_view.without_hosts(coordinator, await _add_operations(page, coordinator))
+    await asyncio.sleep(0)
+    overview, _ = with_hosts(overview, rows, NO_HOSTS, described.__getitem__)
+    page.add(_problems(overview))
+    page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in overview.fleet_cas), ())])
     if cluster is not None:
-        for part in (_vip, _service_addresses, _recovery):
-            await asyncio.sleep(0)
-            page.add(part(coordinator, cluster))
+        await asyncio.sleep(0)
         page.add([(catalog.CLUSTER, 1, (cluster.cluster.name, cluster.cluster.kubernetes_version))])
+        page.add(_vip(overview) if cluster.cluster.vip else ())
+        page.add(_service_addresses(coordinator, overview) if cluster.cluster.service_load_balancer else ())
+        page.add(_recovery(overview, cluster.cluster.etcd_snapshots) if cluster.bootstrapped else ())
     return page.pieces()
 
 
-async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecord | None) -> None:
+async def _add_hosts(
+    page: Page, coordinator: Coordinator, cluster: ClusterRecord | None
+) -> tuple[dict[str, HostOverview], list[Row]]:
     states = Counter({(role, state): 0 for role in (CONTROL_PLANE, "worker") for state in STATES})
-    every = [(record, coordinator.sessions.session(record.name)) for record in coordinator.records.hosts()]
+    every, described, rows = [*coordinator.records.hosts()], dict[str, HostOverview](), list[Row]()
     for start in range(0, len(every), BATCH):
         await asyncio.sleep(0)
         found, now = list[Sample](), coordinator.clock()
-        for record, session in every[start : start + BATCH]:
-            try:
-                generation = coordinator.publisher.generation(record.name) if cluster else 0
-                diverged = tuple(coordinator.fencing.diverged_fields(record.name))
-            except Refused:  # the host was removed during this scrape
+        for name in (each.name for each in every[start : start + BATCH]):
+            if (record := coordinator.records.host(name)) is None:  # removed during this scrape
                 continue
-            host = HostOverview(
-                record.name,
-                record.role,
-                record.address,
-                record.stage,
-                generation,
-                connected=session.connections > 0,
-                last_seen=session.last_seen,
-                status=session.status,
-                kubernetes_version=running_version(cluster, record) if cluster else "",
-                paused_until=record.paused_until,
-                identity=record.identity(now),
-                refusal=session.refused,
-                contested=record.contested,
-                diverged=diverged,
-            )
-            states[record.role, host_state(host, now)] += 1
-            found += hosts.samples(host, record, session.drift_repairs, _VERSIONS, now)
+            generation = coordinator.publisher.generation(name) if cluster else 0
+            described[name] = host = fleet_view.describe(coordinator, cluster, record, now, generation, {})
+            rows.append(row := row_of(host, now, kubefort.__version__))
+            states[record.role, row.state] += 1
+            found += hosts.samples(host, row, record, coordinator.sessions.session(name).drift_repairs, _VERSIONS, now)
         page.add(found)
     page.add((catalog.HOSTS, count, labels) for labels, count in states.items())
+    return described, rows
 
 
-async def _add_operations(page: Page, coordinator: Coordinator) -> None:
+async def _add_operations(page: Page, coordinator: Coordinator) -> list[OperationState]:
+    """Also return the operations to judge, in the order of the journal."""
     await asyncio.sleep(0)
     every, kinds = coordinator.records.operations(), defaultdict[str, list[OperationRecord]](list)
+    judged = {each.state.id: each.state for each in every}
     for record in every:
         kinds[record.state.kind].append(record)
     for kind, records in kinds.items():
         await asyncio.sleep(0)
         statuses = Counter(each.state.status for each in records)
         found: list[Sample] = [(catalog.OPERATIONS, count, (kind, status)) for status, count in statuses.items()]
-        failed = [each for each in records if each.state.status == "failed"][-FAILURES_CHECKED:]
-        found.append(
-            (catalog.OPERATION_FAILED, not all(journal.superseded_by(each, every) for each in failed), (kind,))
-        )
+        stopped = [each for each in records if each.state.status in ("failed", "paused")]
+        for record in stopped[:-STOPPED_CHECKED]:
+            del judged[record.state.id]
+        for record in stopped[-STOPPED_CHECKED:]:
+            judged[record.state.id] = replace(record.state, superseded_by=journal.superseded_by(record, every))
         if running := [each.state for each in records if each.state.status == "running"]:
             phases = Counter(phase.status for state in running for phase in state.phases)
             found += [(catalog.PHASES, phases[each], (kind, each)) for each in ("pending", "running", "done")]
             moved = (max([each.created, *(max(one.started, one.ended) for one in each.phases)]) for each in running)
             found.append((catalog.PROGRESS, min(moved), (kind,)))
         page.add(found)
+    return [*judged.values()]
 
 
-def _vip(coordinator: Coordinator, cluster: ClusterRecord) -> Iterator[Sample]:
-    held = unknown = 0
-    candidates = vip.candidates(coordinator)
-    for host in candidates:
-        session, status = coordinator.sessions.session(host.name), vip.reported(coordinator, host.name)
-        if session.connections > 0 and session.status is not None and not session.status.vip_unknown:
-            holds = status is not None and status.holder
-            held += holds
-            yield catalog.VIP_HOLDER, holds, (host.name,)
-        else:
-            unknown += 1
-    if candidates:
-        yield catalog.VIP_HOLDERS, held, ()
-        yield catalog.VIP_UNKNOWN, unknown, ()
+def _problems(overview: Overview) -> Iterator[Sample]:
+    for labels in dict.fromkeys((each.reason, each.severity) for each in findings(overview, advice=True)):
+        yield catalog.PROBLEM, 1, labels
+    failed = {each.kind for each in overview.failed}
+    for kind in dict.fromkeys(each.kind for each in overview.operations):
+        yield catalog.OPERATION_FAILED, kind in failed, (kind,)
 
 
-def _service_addresses(coordinator: Coordinator, cluster: ClusterRecord) -> Iterator[Sample]:
-    if cluster.cluster.service_load_balancer is None:
-        return
-    for each in holders.overview(coordinator):
+def _vip(overview: Overview) -> Iterator[Sample]:
+    if members := vip.members(overview):
+        yield catalog.VIP_HOLDERS, len(vip.holders(overview)), ()
+    yield from ((catalog.VIP_HOLDER, each.holds, (each.name,)) for each in members if each.known)
+
+
+def _service_addresses(coordinator: Coordinator, overview: Overview) -> Iterator[Sample]:
+    for each in overview.service_addresses:
         yield catalog.ADDRESS_HOLDERS, len(each.holders), (each.address, each.service)
     reasons = Counter(dict.fromkeys(_ADDRESS_FAULTS, 0))
-    reasons.update(each.reason for each in (*holders.notices(coordinator), *coordinator.services.notices))
+    # An overview has only the first of these problems.
+    reasons.update(each.reason for each in (*holders.faults(coordinator), *coordinator.services.problems))
     for reason, count in reasons.items():
         yield catalog.ADDRESS_PROBLEMS, count, (reason,)
 
 
-def _recovery(coordinator: Coordinator, cluster: ClusterRecord) -> Iterator[Sample]:
-    if not cluster.bootstrapped:
-        return
-    settings, snapshots = cluster.cluster.etcd_snapshots, listed(coordinator.directory, coordinator.records)
-    yield catalog.SNAPSHOT, max((each.created for each in snapshots if each.verified), default=0.0), ()
+def _recovery(overview: Overview, settings: EtcdSnapshots) -> Iterator[Sample]:
+    yield catalog.SNAPSHOT, newest.created if (newest := newest_snapshot(overview)) else 0, ()
     yield catalog.SNAPSHOT_INTERVAL, settings.interval_hours * 3600, ()
     if settings.s3 is not None:
-        yield catalog.UPLOAD, max((each.created for each in snapshots if each.uploaded), default=0.0), ()
-    backup = backup_coverage.last_backup(coordinator.directory, coordinator.records)
-    yield catalog.BACKUP, backup.created if backup else 0, ()
-    yield catalog.BACKUP_OUTDATED, backup is None or bool(backup.missing_keys or backup.changed), ()
+        yield catalog.UPLOAD, max((each.created for each in overview.snapshots if each.uploaded), default=0.0), ()
+    yield catalog.BACKUP, overview.backup.created if overview.backup else 0, ()

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 import kubefort
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
-from kubefort.model import concerns, health
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.fleet import Row
+from kubefort.model.health import Reason
 from kubefort.model.overview import HostOverview
 from kubefort.model.status import NodeStatus
 
@@ -20,12 +21,12 @@ OTHER = "other"
 COMPONENTS = frozenset({*CONTROL_PLANE_COMPONENTS, *BALANCERS, "kubelet", "kube-proxy", "containerd", "docker"})
 MAX_VERSIONS = 16
 _VERSION = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}[0-9A-Za-z.+~-]{0,24}")
-_HAVE_OTHER_METRICS = frozenset({"ComponentUnhealthy", "NotConverged", "ServedCertificateExpiring"})
+_HAVE_OTHER_METRICS = frozenset({Reason.COMPONENT_UNHEALTHY, Reason.NOT_CONVERGED, Reason.SERVED_CERTIFICATE_EXPIRING})
 _CHECKS = frozenset({
-    health.LOCAL_DNS_FAILED, health.SERVICE_UNREACHABLE, health.PROXY_UNHEALTHY, health.RUNTIME_UNHEALTHY,
-    health.CONTAINERD_CONFIG,
+    Reason.LOCAL_DNS_FAILED, Reason.SERVICE_UNREACHABLE, Reason.PROXY_UNHEALTHY, Reason.RUNTIME_UNHEALTHY,
+    Reason.CONTAINERD_CONFIG,
 })  # fmt: skip
-_DNS_CHECKS = frozenset({health.DNS_TIMEOUT, health.DNS_FAILED})
+_DNS_CHECKS = frozenset({Reason.DNS_TIMEOUT, Reason.DNS_FAILED})
 """Whether these are errors depends on the state of CoreDNS, which a scrape does not read."""
 
 
@@ -42,7 +43,7 @@ class Versions:
 
 
 def samples(
-    host: HostOverview, record: HostRecord, drift_repairs: int, versions: Versions, now: float
+    host: HostOverview, row: Row, record: HostRecord, drift_repairs: int, versions: Versions, now: float
 ) -> Iterator[Sample]:
     """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates."""
     name, status = (host.name,), host.status
@@ -62,14 +63,14 @@ def samples(
     if host.connected and status is not None:
         yield from _reported(host, status)
     if host.connected:
-        yield from ((catalog.ERROR, 1, (host.name, reason)) for reason in sorted(_errors(host, record, now)))
+        yield from ((catalog.ERROR, 1, (host.name, reason)) for reason in sorted(_errors(row, record)))
 
 
-def _errors(host: HostOverview, record: HostRecord, now: float) -> set[str]:
+def _errors(row: Row, record: HostRecord) -> set[str]:
     """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
-    found = {each.reason for each, _ in concerns.of_host(host, now, "") if each.severity == "error"}
-    if host.status and record.joined:
-        failed = {each.name for each in host.status.checks or () if each.severity == "error"} - _DNS_CHECKS
+    found: set[str] = {each.reason for each in row.concerns if each.severity == "error"}
+    if record.joined:
+        failed = {each.name for each in row.checks or () if each.severity == "error"} - _DNS_CHECKS
         found |= {each if each in _CHECKS else OTHER for each in failed}
     return found - _HAVE_OTHER_METRICS
 

@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model import health
 from kubefort.model.cluster import Cluster
-from kubefort.model.health import ADDONS_CHECK, Problem
+from kubefort.model.health import ADDONS_CHECK, Problem, Reason
 
 from kubefort_coordinator.cluster.health import cluster, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS
@@ -23,14 +23,14 @@ POLL_INTERVAL_S = 0.5
 
 TIMEOUTS_S = {
     # Long enough for two more restarts of a container that failed only because it started too early.
-    health.ADDON_CRASH_LOOP: 40.0,
-    health.ADDON_CANNOT_START: 90.0,
-    health.ADDON_MISSING: 0.0,
+    Reason.ADDON_CRASH_LOOP: 40.0,
+    Reason.ADDON_CANNOT_START: 90.0,
+    Reason.ADDON_MISSING: 0.0,
     # The scheduler needs a moment to notice that a node has become Ready.
-    health.ADDON_UNSCHEDULABLE: 20.0,
+    Reason.ADDON_UNSCHEDULABLE: 20.0,
     # Pods may be pulling images.
-    health.ADDON_NOT_READY: 300.0,
-    health.NO_SERVICE_ROUTE: 0.0,
+    Reason.ADDON_NOT_READY: 300.0,
+    Reason.NO_SERVICE_ROUTE: 0.0,
 }
 """Reason → seconds after which the phase stops waiting: it fails for an error, and continues for a warning."""
 ERROR_TIMEOUT_S, WARNING_TIMEOUT_S = 120.0, 20.0
@@ -39,11 +39,11 @@ RESOLVED_S = 30.0
 """A reason that was not seen for this long gets a new timer. Shorter gaps occur while a pod is crash-looping."""
 
 _FATAL = {
-    health.ADDON_NOT_READY: True,
-    health.ADDON_UNSCHEDULABLE: False,
-    health.LOCAL_DNS_FAILED: False,
-    health.UNKNOWN: True,
-    health.AGENT_TIMEOUT: True,
+    Reason.ADDON_NOT_READY: True,
+    Reason.ADDON_UNSCHEDULABLE: False,
+    Reason.LOCAL_DNS_FAILED: False,
+    Reason.UNKNOWN: True,
+    Reason.AGENT_TIMEOUT: True,
 }
 """Reasons whose severity does not decide. Unschedulable pods may need a node that can only join after `init`, and
 the operator installs a node-local DNS cache afterwards. What is unknown has not passed."""
@@ -90,7 +90,7 @@ class WaitForAddons(Phase):
         failed = await cluster.downgrade_dns_failures(coordinator, states, hosts.failed_checks(checks))
         if any(state.addon == COREDNS and state.ready == 0 and state.problem for state in states):
             # CoreDNS is unschedulable, which is reported already.
-            failed = [each for each in failed if each.reason not in (health.DNS_TIMEOUT, health.DNS_FAILED)]
+            failed = [each for each in failed if each.reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED)]
         failed += hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
         return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 

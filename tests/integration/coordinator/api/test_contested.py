@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 import pytest
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.model import document
 from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import RestartArguments

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from kfctl.actions.events import line
 from kfctl.output import certificates, status, vip
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds, document
 from kubefort.model.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending

@@ -154,7 +154,7 @@ async def test_bundle_has_the_useful_text_and_no_planted_secret(world: World, si
     assert "split (hidden)" in found[logs[0]]
     assert "--oidc=(hidden)\n- --v=2" in found["hosts/cp-1/config/kube-apiserver.yaml"]
     assert json.loads(found["cluster/settings.json"])["hidden"]["components"]["kube-apiserver"]["extraArgs"] == ["oidc"]
-    assert "w-1" in {each["host"] for each in json.loads(found["cluster/findings.json"])}
+    assert "w-1" in {name for each in json.loads(found["cluster/findings.json"]) for name in each["hosts"]}
     assert "127.0.0.1" in found["hosts/cp-1/facts/addresses.txt"]
 
 

@@ -11,8 +11,8 @@ import pytest
 from kfctl.actions.join import needs_plugin
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kfctl.output import diagnosis
 from kfctl.output.status import hosts as hosts_table
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
 from kubefort.model.health import BUSY_GRACE_S, HostHealth
@@ -80,7 +80,7 @@ async def checked(running: Running) -> Overview:
 
 
 async def reasons(running: Running) -> list[tuple[str, str, str]]:
-    return [(each.reason, each.severity, each.host) for each in diagnosis.findings(await checked(running))]
+    return [(each.reason, each.severity, each.host) for each in findings(await checked(running))]
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ async def test_the_state_of_an_addon_pod_decides_reason_and_severity(running: Ru
         (UNSCHEDULABLE, 0, ("AddonUnschedulable", "error")),
     ):
         break_addon(running, "coredns", status, ready)
-        (found,) = diagnosis.findings(await checked(running))
+        (found,) = findings(await checked(running))
         assert (found.reason, found.severity) == expected
         assert found.detail.endswith(f"{LOG_LINE}»") == (found.reason == "AddonCrashLoop")
         assert found.detail.isprintable()
@@ -393,11 +393,11 @@ async def test_the_text_of_an_answer_is_bounded_and_cannot_control_the_terminal(
     text = "\x1b[2J\n" + "x" * 5000
     condition = Condition("kubelet", False, text, log=(text,))
     running.world.host_named("w-1").health = HostHealth((condition,), checks=(Check(text, "error", text),))
-    found = diagnosis.findings(await checked(running))
+    found = findings(await checked(running))
     assert [each.severity for each in found] == ["error", "error"]
     for each in found:
-        assert (each.summary + each.detail + each.reason + each.command).isprintable()
-        assert max(len(each.summary), len(each.detail)) < 1000
+        assert (each.message + each.detail + each.reason + each.command).isprintable()
+        assert max(len(each.message), len(each.detail)) < 1000
 
 
 async def test_an_oversized_answer_counts_as_no_answer(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:

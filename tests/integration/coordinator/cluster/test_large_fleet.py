@@ -12,11 +12,11 @@ import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output import status
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.model import concerns, document, fleet
 from kubefort.model.cluster import Cluster
 from kubefort.model.fleet import NO_HOSTS, HostQuery
-from kubefort.model.health import PENDING, HostHealth
+from kubefort.model.health import HostHealth, Reason
 from kubefort.model.overview import Overview
 from kubefort.model.status import CertificateState, Check, Condition, Facts, NodeStatus
 from kubefort_coordinator.agents.remote_checks import RemoteChecks
@@ -259,7 +259,7 @@ async def test_doctor_names_the_hosts_that_it_had_no_time_for_and_continues_with
     monkeypatch.setattr(hosts, "AT_ONCE", 1)
     monkeypatch.setattr(checker, "THOROUGH", hosts.Timeouts(total_s=3.0))
     large.slow = {"h-9"}
-    assert (PENDING, "warning", 50) in await large.found(thorough=True)
+    assert (Reason.PENDING, "warning", 50) in await large.found(thorough=True)
     large.slow, large.asked = set(), []
     await large.found(thorough=True)
     assert large.asked == ["h-0", *large.names[10:], *large.names[1:10]]

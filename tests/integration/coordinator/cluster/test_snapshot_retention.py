@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments

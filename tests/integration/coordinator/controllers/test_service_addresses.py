@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kubefort.model import health
 from kubefort.model.document import Object
+from kubefort.model.health import Reason
 from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, ServiceLoadBalancer
 from kubefort_coordinator.clients.kubernetes import watch
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
@@ -147,9 +147,9 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
         await api.client.patch("Service", "last", {"spec": {"type": "NodePort"}}, "default")
         async with controller(coordinator):
             await api.has(foreign=7, web=200, twice=203, local=201, late=202)
-            pending = [("late", health.POOL_EXHAUSTED), ("thief", health.ADDRESS_NOT_IN_POOL)]
-            left = [(name, health.LEFT_TO_OTHER) for name in ("foreign", "metallb")]
-            assert await api.warnings() == sorted([*pending, *left, ("twice", health.ADDRESS_IN_USE)])
+            pending = [("late", Reason.POOL_EXHAUSTED), ("thief", Reason.ADDRESS_NOT_IN_POOL)]
+            left = [(name, Reason.LEFT_TO_OTHER) for name in ("foreign", "metallb")]
+            assert await api.warnings() == sorted([*pending, *left, ("twice", Reason.ADDRESS_IN_USE)])
 
         before = [(each.address, each.service, each.candidates) for each in coordinator.records.service_addresses()]
         client.servers = (down, down)

@@ -7,7 +7,7 @@ import time
 
 import grpc
 import pytest
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.model import document
 from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments

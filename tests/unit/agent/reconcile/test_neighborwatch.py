@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from kfctl.output.check_fixes import fix_for
+from kubefort.diagnosis.hosts import fix_for
 from kubefort.model.routes import RouteTable, digest_of
 from kubefort.system import files
 from kubefort_agent.host import Host

@@ -6,8 +6,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from kubefort.model import health
 from kubefort.model.cluster import Cluster, ComponentSettings, FlagValue
+from kubefort.model.health import Reason
 from kubefort_coordinator.cluster import preflight
 from kubefort_coordinator.cluster.health.network import check_pod_subnets
 from kubefort_coordinator.context import Coordinator
@@ -43,7 +43,7 @@ def external(flags: dict[str, FlagValue]) -> Cluster:
 )
 def test_warning_from_four_fifths_of_the_capacity(cluster: Cluster, hosts: int, warnings: int) -> None:
     found = [(each.reason, each.severity) for each in check_pod_subnets(cluster, hosts)]
-    assert found == [(health.POD_SUBNET_LOW, "warning")] * warnings
+    assert found == [(Reason.POD_SUBNET_LOW, "warning")] * warnings
 
 
 @pytest.mark.parametrize(("hosts", "warns"), [(4, False), (5, True)])

@@ -132,7 +132,8 @@ async def test_operations_snapshots_and_backup(coordinator: Coordinator) -> None
         "etcd_snapshot_timestamp_seconds": 100,
         "etcd_snapshot_interval_seconds": 6 * 3600,
         "backup_timestamp_seconds": 0,
-        "backup_outdated": 1,
+        'problem{reason="BackupMissing",severity="warning"}': 1,
+        'problem{reason="SnapshotTooOld",severity="warning"}': 1,
     }
     assert expected.items() <= (await scrape(coordinator)).items()
 
@@ -150,7 +151,6 @@ async def test_holders_of_addresses(coordinator: Coordinator) -> None:
     coordinator.records.put_services(ServicesRecord(tuple(addresses)))
     expected = {
         "cluster_vip_holders": 1,
-        "cluster_vip_unknown_hosts": 1,
         'host_vip_holder{host="cp-1"}': 1,
         'host_vip_holder{host="cp-2"}': 0,
         'service_address_holders{address="192.0.2.65",service="a/s65"}': 1,

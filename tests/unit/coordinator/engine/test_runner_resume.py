@@ -6,7 +6,7 @@ import dataclasses
 
 import msgspec
 import pytest
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.overview import Overview

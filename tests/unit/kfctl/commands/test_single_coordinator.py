@@ -8,9 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 from kfctl.actions import leaderless
-from kfctl.output.coordinator_risk import single_coordinator
 from kfctl.output.formatting import duration
-from kubefort.model.overview import BackupOverview
+from kubefort.diagnosis.cluster import findings
+from kubefort.model.health import Problem, Reason
+from kubefort.model.overview import BackupOverview, Overview
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import Kfctl, fake_binary
@@ -18,6 +19,10 @@ from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.support.kfctl.overviews import FINE, HOST
 
 THREE = msgspec.structs.replace(FINE, hosts=tuple(msgspec.structs.replace(HOST, name=f"cp{n}") for n in (1, 2, 3)))
+
+
+def single_coordinator(overview: Overview) -> list[Problem]:
+    return [each for each in findings(overview, advice=True) if each.reason == Reason.SINGLE_COORDINATOR]
 
 
 def test_doctor_warns_about_one_coordinator_and_exits_with_0(kfctl: Kfctl, fake: FakeCoordinator) -> None:
@@ -30,7 +35,7 @@ def test_doctor_warns_about_one_coordinator_and_exits_with_0(kfctl: Kfctl, fake:
 def test_the_warning_gives_the_age_of_the_backup_and_what_it_lacks() -> None:
     backup = BackupOverview(THREE.time - 3 * 86400, ("secrets/key",))
     (finding,) = single_coordinator(msgspec.structs.replace(THREE, backup=backup))
-    assert (duration(3 * 86400) in finding.summary, "secrets/key" in finding.detail) == (True, True)
+    assert (duration(3 * 86400) in finding.message, "secrets/key" in finding.detail) == (True, True)
 
 
 def test_no_warning_with_one_control_plane_or_three_coordinators() -> None:

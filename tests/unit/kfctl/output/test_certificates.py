@@ -7,7 +7,7 @@ import json
 import msgspec
 import pytest
 from kfctl.output.certificates import page, rows
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import RotateArguments
@@ -54,9 +54,9 @@ def test_certificates_are_sorted_by_expiry_and_show_what_is_served() -> None:
 )
 def test_doctor_reports_certificates_that_need_action(certificate: CertificateState, what: str) -> None:
     summaries = [
-        finding.summary
+        finding.message
         for finding in findings(overview(certificate))
-        if "cert" in finding.summary or "CA" in finding.summary
+        if "cert" in finding.message or "CA" in finding.message
     ]
     assert [each[: len(what)] for each in summaries] == ([what] if what else [])
 

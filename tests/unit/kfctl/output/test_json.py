@@ -14,7 +14,7 @@ from kfctl.actions.adopt_config import KubeadmState
 from kfctl.cli import exit_codes
 from kfctl.local import this_host
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
-from kubefort.model.health import ClusterHealth, Problem
+from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
@@ -193,7 +193,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
     backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
     fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
-    fake.health = ClusterHealth((Problem("DNSTimeout", "no DNS", "no response", "ip route", ("cp1",)),))
+    fake.health = ClusterHealth((Problem(Reason.DNS_TIMEOUT, "no DNS", "no response", "ip route", ("cp1",)),))
     fake.states = [operation("succeeded", warnings=("a warning",))]
     fake.plan = Plan(tuple(fake.states), ("components.etcd.extraArgs: {} becomes {}",))
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from kfctl.output.diagnosis import findings
 from kfctl.output.status import hosts
 from kubefort.config.validation import validate
+from kubefort.diagnosis.cluster import findings
 from kubefort.model.cluster import Cluster, RebootSchedule
 from kubefort.model.operation import OperationState, OperationStatus
 from kubefort.model.overview import Overview

@@ -5,8 +5,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl.output.diagnosis import findings
 from kfctl.output.vip import document, page
+from kubefort.diagnosis.cluster import findings
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import VipMoveArguments
 from kubefort.model.overview import HostOverview, Overview

@@ -16,7 +16,7 @@ from kfctl.actions.operation import perform, watch_operation
 from kfctl.api import credentials
 from kfctl.api.client import Client, UnknownCA, connect
 from kfctl.local.enrolment import JoinTarget, Member, can_verify
-from kfctl.output.diagnosis import findings
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operation import OperationState, RotateFleetCAArguments
 from kubefort.pki import fleet_ca, identity

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kubefort.model import health
+from kubefort.model.health import Reason
 from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, DEFAULT_CLASS, ServiceLoadBalancer
 from kubefort_coordinator.clients.kubernetes.services import Service, service_of
 from kubefort_coordinator.cluster.services.allocation import allocate
@@ -39,28 +39,28 @@ def summary(found: dict[str, Any]) -> Service:
         ({"ingress": (C,)}, (C,), ""),
         ({"ingress": (HOST,), "own_status": True}, (A,), ""),
         ({"load_balancer_class": DEFAULT_CLASS, "claimed_in": CLAIM}, (A,), ""),
-        ({"requested_ip": HOST}, (), health.ADDRESS_NOT_IN_POOL),
-        ({"requested_ip": SIX}, (), health.INVALID_ADDRESS_REQUEST),
-        ({"requested_ip": A, "requested": B}, (), health.INVALID_ADDRESS_REQUEST),
-        ({"requested": "::ffff:10.0.0.1", "families": (6,)}, (), health.INVALID_ADDRESS_REQUEST),
-        ({"requested": "\x1b[2J\ud800"}, (), health.INVALID_ADDRESS_REQUEST),
+        ({"requested_ip": HOST}, (), Reason.ADDRESS_NOT_IN_POOL),
+        ({"requested_ip": SIX}, (), Reason.INVALID_ADDRESS_REQUEST),
+        ({"requested_ip": A, "requested": B}, (), Reason.INVALID_ADDRESS_REQUEST),
+        ({"requested": "::ffff:10.0.0.1", "families": (6,)}, (), Reason.INVALID_ADDRESS_REQUEST),
+        ({"requested": "\x1b[2J\ud800"}, (), Reason.INVALID_ADDRESS_REQUEST),
         ({"balanced": False, "ingress": (A,), "own_status": True}, (), ""),
         ({"claimed_in": CLAIM, "ingress": (A,), "own_status": True}, (), ""),
-        ({"unproxied": "service.kubernetes.io/headless"}, (), health.INVALID_ADDRESS_REQUEST),
-        ({"claimed_in": CLAIM}, None, health.LEFT_TO_OTHER),
+        ({"unproxied": "service.kubernetes.io/headless"}, (), Reason.INVALID_ADDRESS_REQUEST),
+        ({"claimed_in": CLAIM}, None, Reason.LEFT_TO_OTHER),
         ({"load_balancer_class": "example.org/other"}, None, ""),
         ({"load_balancer_class": "example.org/other", "ingress": (HOST,)}, None, ""),
-        ({"load_balancer_class": "example.org/other", "ingress": (A,)}, None, health.LEFT_TO_OTHER),
-        ({"ingress": (HOST,)}, None, health.LEFT_TO_OTHER),
-        ({"ingress": ("",)}, None, health.LEFT_TO_OTHER),
+        ({"load_balancer_class": "example.org/other", "ingress": (A,)}, None, Reason.LEFT_TO_OTHER),
+        ({"ingress": (HOST,)}, None, Reason.LEFT_TO_OTHER),
+        ({"ingress": ("",)}, None, Reason.LEFT_TO_OTHER),
         ({"balanced": False}, None, ""),
     ],
 )
 def test_one_service(fields: dict[str, Any], addresses: tuple[str, ...] | None, reason: str) -> None:
     found = allocate(POOL, [Service("a/web", **fields)], {}, ())
     assert found.addresses.get("a/web") == addresses
-    assert [each.reason for each in found.notices] == ([reason] if reason else [])
-    assert all(each.message.isprintable() for each in found.notices)
+    assert [each.reason for each in found.problems] == ([reason] if reason else [])
+    assert all(each.message.isprintable() for each in found.problems)
 
 
 def test_required_class() -> None:
@@ -68,18 +68,18 @@ def test_required_class() -> None:
     found = allocate(
         ServiceLoadBalancer((A,), require_class=True), [*services, Service("a/b", claimed_in=CLAIM)], {}, ()
     )
-    assert (found.addresses, found.notices) == ({"a/own": (A,)}, [])
+    assert (found.addresses, found.problems) == ({"a/own": (A,)}, [])
 
 
 def test_service_of_a_former_load_balancer_is_reported_and_keeps_its_address_once_it_is_released() -> None:
     (found,) = case("service-left-by-other-balancer.yaml")
     left = allocate(CASE_POOL, [summary(found), Service("a/new", requested_ip="192.0.2.201")], {}, ())
     assert left.addresses == {"a/new": ()}
-    assert [each.reason for each in left.notices] == [health.LEFT_TO_OTHER, health.ADDRESS_IN_USE]
-    assert "metallb.io/ip-allocated-from-pool" in left.notices[0].message
+    assert [each.reason for each in left.problems] == [Reason.LEFT_TO_OTHER, Reason.ADDRESS_IN_USE]
+    assert "metallb.io/ip-allocated-from-pool" in left.problems[0].message
     found["metadata"]["annotations"].clear()
     taken = allocate(CASE_POOL, [summary(found)], {}, ())
-    assert (taken.addresses, taken.notices) == ({"shop/web": ("192.0.2.201",)}, [])
+    assert (taken.addresses, taken.problems) == ({"shop/web": ("192.0.2.201",)}, [])
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_requests_for_other_load_balancers_are_honoured_or_reported(
     metadata = {"namespace": "a", "name": "web", "annotations": annotations}
     found = allocate(POOL, [summary({"metadata": metadata, "spec": {"type": "LoadBalancer"}})], {}, ())
     assert found.addresses.get("a/web") == addresses
-    assert [each.reason for each in found.notices] == ([] if addresses else [health.LEFT_TO_OTHER])
+    assert [each.reason for each in found.problems] == ([] if addresses else [Reason.LEFT_TO_OTHER])
 
 
 @pytest.mark.parametrize("annotated", [True, False])
@@ -111,7 +111,7 @@ def test_two_services_that_request_one_address_share_it(annotated: bool) -> None
     for each in () if annotated else found:
         del each["metadata"]["annotations"]
     result = allocate(CASE_POOL, map(summary, found), {}, ())
-    assert (result.addresses, result.notices) == (dict.fromkeys(("lan/dns-tcp", "lan/dns-udp"), ("192.0.2.202",)), [])
+    assert (result.addresses, result.problems) == (dict.fromkeys(("lan/dns-tcp", "lan/dns-udp"), ("192.0.2.202",)), [])
 
 
 TCP, UDP, PODS = frozenset({("TCP", 53)}), frozenset({("UDP", 53)}), frozenset({("app", "dns")})
@@ -138,7 +138,7 @@ def test_sharing_needs_the_consent_of_both_and_one_node_that_suits_both(
     two = replace(Service("a/udp", created="1", requested_ip=A, ports=UDP), **second)
     found = allocate(POOL, [one, two], {A: one.key}, ())
     assert found.addresses == {one.key: (A,), two.key: (A,) if shared else ()}
-    assert [each.reason for each in found.notices] == ([] if shared else [health.ADDRESS_IN_USE])
+    assert [each.reason for each in found.problems] == ([] if shared else [Reason.ADDRESS_IN_USE])
 
 
 def test_sharing_key_alone_shares_an_address_that_outlives_its_first_service() -> None:
@@ -153,7 +153,7 @@ def test_request_takes_nothing_from_a_service_that_has_the_address() -> None:
     services = [Service("a/thief", created="1", requested_ip=A), Service("b/web", created="2")]
     found = allocate(POOL, services, {A: "b/web"}, ())
     assert found.addresses == {"a/thief": (), "b/web": (A,)}
-    assert [(each.service, each.reason) for each in found.notices] == [("a/thief", health.ADDRESS_IN_USE)]
+    assert [(each.subject, each.reason) for each in found.problems] == [("a/thief", Reason.ADDRESS_IN_USE)]
 
 
 def test_free_choice_avoids_requested_foreign_and_reserved_addresses() -> None:
@@ -164,7 +164,7 @@ def test_free_choice_avoids_requested_foreign_and_reserved_addresses() -> None:
     ]
     found = allocate(POOL, services, {}, (C,))
     assert found.addresses == {"a/any": (), "b/asks": (A,)}
-    assert [each.reason for each in found.notices] == [health.LEFT_TO_OTHER, health.POOL_EXHAUSTED]
+    assert [each.reason for each in found.problems] == [Reason.LEFT_TO_OTHER, Reason.POOL_EXHAUSTED]
 
 
 def test_statuses_win_over_a_restored_record() -> None:
@@ -176,7 +176,7 @@ def test_required_dual_stack_gets_both_or_nothing() -> None:
     services = [Service("a/both", families=(4, 6), needs_all=True), Service("b/prefers", families=(4, 6))]
     found = allocate(ServiceLoadBalancer((A,)), services, {}, ())
     assert found.addresses == {"a/both": (), "b/prefers": (A,)}
-    assert [each.service for each in found.notices] == ["a/both"]
+    assert [each.subject for each in found.problems] == ["a/both"]
 
 
 _ADDRESS = st.sampled_from([A, B, C, SIX, HOST])

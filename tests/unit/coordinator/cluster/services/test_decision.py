@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kfctl.output import diagnosis, service_addresses
+from kfctl.output import service_addresses
+from kubefort.diagnosis.cluster import findings
 from kubefort.errors import InvalidInput
-from kubefort.model import health
 from kubefort.model.cluster import VirtualIP
+from kubefort.model.health import Reason
 from kubefort.model.operation import ApplyArguments, DrainSettings, ServicePoolArguments, VipRotateKeyArguments
 from kubefort.model.overview import Overview
 from kubefort.model.service_addresses import ServiceLoadBalancer
@@ -183,12 +184,12 @@ def test_node_of_the_only_pod_keeps_the_address_until_another_is_ready_or_the_po
     assert candidates(coordinator, WEB) == ["w4"]
 
 
-@pytest.mark.parametrize(("port", "reason"), [(0, health.ADDRESS_NOT_HELD), (30000, health.NO_ELIGIBLE_NODE)])
+@pytest.mark.parametrize(("port", "reason"), [(0, Reason.ADDRESS_NOT_HELD), (30000, Reason.NO_ELIGIBLE_NODE)])
 def test_holder_that_cannot_forward_is_reported(coordinator: Coordinator, port: int, reason: str) -> None:
     decide(coordinator, {WEB: Service(WEB, health_check_node_port=port)}, STATES, {})
     for name in NODES:
         report(coordinator, name, held=(ADDRESS,) if name == "w1" else (), unable=(ADDRESS,))
-    assert [each.reason for each in holders.notices(coordinator)] == [reason]
+    assert [each.reason for each in holders.faults(coordinator)] == [reason]
 
 
 def test_backup_that_holds_the_address_is_the_former_holder_after_a_change(coordinator: Coordinator) -> None:
@@ -244,15 +245,15 @@ def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Co
     ("name", "fields", "reason"),
     [
         ("w4", {"held": (ADDRESS,), "conflicts": {ADDRESS: "02:00:00:00:00:01"}}, ""),
-        ("w2", {"held": (ADDRESS,)}, health.ADDRESS_HELD_TWICE),
-        ("w1", {}, health.ADDRESS_NOT_HELD),
-        ("w1", {"conflicts": {ADDRESS: "02:00:00:00:00:01"}}, health.ADDRESS_CONFLICT),
+        ("w2", {"held": (ADDRESS,)}, Reason.ADDRESS_HELD_TWICE),
+        ("w1", {}, Reason.ADDRESS_NOT_HELD),
+        ("w1", {"conflicts": {ADDRESS: "02:00:00:00:00:01"}}, Reason.ADDRESS_CONFLICT),
     ],
 )
 async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, Any], reason: str) -> None:
     report(coordinator, name, **fields)
     seen = overview(coordinator)
-    found = [each.reason for each in diagnosis.findings(seen) if each.reason.startswith("Address")]
+    found = [each.reason for each in findings(seen) if each.reason.startswith("Address")]
     assert found == ([reason] if reason else [])
     assert service_addresses.has_failed(seen) == bool(reason)
     assert service_addresses.document(seen)[0]["holder"] == ("" if reason else "w1")

@@ -2,10 +2,11 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from kfctl.output.diagnosis import findings, unhealthy
 from kfctl.output.status import page
+from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.hosts import unhealthy
 from kubefort.model.cluster import Cluster, EtcdSnapshots
-from kubefort.model.health import ClusterHealth, Problem
+from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, Pending
 
@@ -14,7 +15,7 @@ from tests.support.kfctl.overviews import host, overview
 
 
 def summaries(seen: Overview) -> list[str]:
-    return [f"{f.severity} {f.host}: {f.summary}" for f in findings(seen)]
+    return [f"{f.severity} {f.host}: {f.message}" for f in findings(seen)]
 
 
 def test_single_vip_holder_is_healthy() -> None:
@@ -41,14 +42,16 @@ def test_nothing_is_concluded_from_a_host_whose_vip_status_is_unknown() -> None:
 
 
 def test_the_old_report_of_a_late_host_does_not_make_a_second_holder() -> None:
-    late = ClusterHealth((Problem("HealthCheckPending", "late", hosts=("cp1",), severity="warning"),))
+    late = ClusterHealth((Problem(Reason.PENDING, "late", hosts=("cp1",), severity="warning"),))
     seen = msgspec.structs.replace(overview(host("cp1", True), host("cp2", True), host("cp3")), health=late)
     assert [each.reason for each in findings(seen)] == ["HealthCheckPending"]
 
 
-def test_no_holder_is_required_without_vip_or_during_operation() -> None:
+def test_a_missing_holder_is_no_error_without_vip_or_during_operation() -> None:
     assert summaries(overview(host("cp1"), vip=False)) == []
-    assert summaries(overview(host("cp1"), operations=(operation(),))) == []
+    assert summaries(overview(host("cp1"), operations=(operation(),))) == [
+        "warning : no host holds the virtual IP 10.0.0.100"
+    ]
 
 
 def test_an_even_number_of_control_planes_is_a_warning() -> None:
@@ -59,7 +62,7 @@ def test_an_even_number_of_control_planes_is_a_warning() -> None:
 def test_failed_preflight_check_includes_its_fix() -> None:
     check = Check("Swap", "error", "swap is on", "swapoff -a")
     (found,) = findings(overview(host("w1", role="worker", preflight=(check,)), vip=False))
-    assert (found.host, found.summary, found.command) == ("w1", "preflight Swap: swap is on", "on w1: swapon --show")
+    assert (found.host, found.message, found.command) == ("w1", "preflight Swap: swap is on", "on w1: swapon --show")
     assert '"swapoff -a"' in found.detail
 
 
@@ -73,7 +76,7 @@ def test_status_shows_only_first_line_of_long_cause() -> None:
 def test_agent_version_mismatch_is_a_warning() -> None:
     (found,) = findings(overview(host("cp1", version="8"), vip=False))
     assert (found.severity, found.host) == ("warning", "cp1")
-    assert "version" in found.summary
+    assert "version" in found.message
 
 
 @pytest.mark.parametrize(
@@ -152,7 +155,7 @@ def test_expired_or_revoked_host_suggests_readmit(state: str) -> None:
     gone = msgspec.structs.replace(host("w1", role="worker"), connected=False, identity=state)
     (found,) = findings(overview(gone, vip=False))
     assert found.host == "w1"
-    assert state in found.summary
+    assert state in found.message
     assert found.command.startswith("kfctl node readmit w1\non w1, as root: ")
 
 
@@ -176,7 +179,7 @@ def test_failure_superseded_by_later_success_is_not_reported() -> None:
 )
 def test_log_command_depends_on_run_mode(component: str, mode: str, command: str) -> None:
     found = unhealthy("w1", Condition(component, False, "refused", since=40.0), mode, 100.0, connected=False)
-    assert (found.summary, found.command) == (f"{component} is unhealthy for 60s", f"on w1: {command}")
+    assert (found.message, found.command) == (f"{component} is unhealthy for 60s", f"on w1: {command}")
 
 
 LOST = "panic: tocommit(271) is out of range [lastIndex(0)]. Was the raft log corrupted, truncated, or lost?"
@@ -207,9 +210,9 @@ def test_crashed_component_finding_has_cause_and_fix() -> None:
     ],
 )
 def test_lost_quorum_suggests_repair_or_restore(logs: tuple[str, ...], what: str, command: str) -> None:
-    found = [each for each in findings(etcds(*logs)) if "quorum" in each.summary]
+    found = [each for each in findings(etcds(*logs)) if "quorum" in each.message]
     assert bool(found) is bool(what)
-    assert all(what in each.summary and each.command.startswith(command) for each in found)
+    assert all(what in each.message and each.command.startswith(command) for each in found)
 
 
 @pytest.mark.parametrize(("healthy", "down", "reported"), [(False, 2, True), (False, 1, False), (True, 2, False)])
@@ -220,7 +223,7 @@ def test_unreachable_majority_is_reported_as_lost_quorum(healthy: bool, down: in
     status = msgspec.structs.replace(first.status, conditions=(Condition("etcd", healthy, "no leader"),))
     off = [msgspec.structs.replace(each, connected=False, unreachable=True) for each in others[:down]]
     hosts = (msgspec.structs.replace(first, status=status), *off, *others[down:])
-    found = [each for each in findings(msgspec.structs.replace(overview, hosts=hosts)) if "quorum" in each.summary]
+    found = [each for each in findings(msgspec.structs.replace(overview, hosts=hosts)) if "quorum" in each.message]
     assert [("cp2, cp3" in each.detail, "kfctl etcd restore" in each.command) for each in found] == [
         (True, True)
     ] * reported
@@ -229,13 +232,13 @@ def test_unreachable_majority_is_reported_as_lost_quorum(healthy: bool, down: in
 @pytest.mark.parametrize(("time", "skew"), [(99.0 + 25, ""), (99.0 + 600, "10m ahead of"), (0.5, "98s behind")])
 def test_clock_skew_is_reported(time: float, skew: str) -> None:
     found = findings(overview(host("cp1", facts=Facts("cp1", "m", "10.0.0.1", time=time)), vip=False))
-    assert [f.summary for f in found] == ([f"the clock is {skew} the coordinator's"] if skew else [])
+    assert [f.message for f in found] == ([f"the clock is {skew} the coordinator's"] if skew else [])
 
 
 def test_agent_warning_is_reported_with_its_hint() -> None:
     warning = Check("EtcdDisk", "warning", "the disk of etcd is slow", "iostat -x 5")
     (found,) = findings(overview(host("cp1", warnings=(warning,)), vip=False))
-    assert (found.severity, found.summary) == ("warning", "the disk of etcd is slow")
+    assert (found.severity, found.message) == ("warning", "the disk of etcd is slow")
     assert found.command.startswith("on cp1: iostat -x 5")
 
 
@@ -246,7 +249,7 @@ def test_lost_address_and_rejected_clone_have_fixes() -> None:
     )
     refused, lost = findings(overview(seen, vip=False))
     assert (refused.detail, refused.command) == ("another machine", "put it back\nor reset it")
-    assert "address 10.0.0.1" in lost.summary
+    assert "address 10.0.0.1" in lost.message
     assert "assign 10.0.0.1" in lost.command
 
 
@@ -275,6 +278,6 @@ def test_old_snapshot_is_a_warning_only_if_snapshots_are_scheduled() -> None:
 
 def test_diverged_host_suggests_force_sync() -> None:
     (found,) = findings(overview(msgspec.structs.replace(host("cp1"), diverged=("etcd", "peers")), vip=False))
-    assert "diverged" in found.summary
+    assert "diverged" in found.message
     assert found.command == "kfctl coordinator force-sync cp1"
     assert "etcd, peers" in found.detail

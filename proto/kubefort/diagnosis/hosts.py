@@ -1,45 +1,59 @@
-"""Put the concerns of hosts into words. The same concern on many hosts is one finding. Does no I/O."""
+"""Put the concerns of hosts into words. The same concern on many hosts is one finding."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Iterator
 
 from kubefort.kubeadm.names import unit_name
-from kubefort.model import concerns, fleet
+from kubefort.model import concerns, etcd_copies, fleet
 from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
-from kubefort.model.health import UNKNOWN
+from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostGroup, HostOverview, Overview
 from kubefort.model.status import CertificateState, Check, Condition
+from kubefort.model.text import duration
+from kubefort.system.paths import ETCD_DATA
 
-from kfctl.output.check_fixes import fix_for, quoted_hint
-from kfctl.output.formatting import duration
-
-CERTIFICATE_REASONS = ("CertificateExpiring", "ServedCertificateExpiring", "CARotationUnfinished")
+_Words = tuple[str, str, str]
+"""The message, the detail and the command of a Problem."""
+_ROTATING = (Reason.CERTIFICATE_EXPIRING, Reason.SERVED_CERTIFICATE_EXPIRING, Reason.CA_ROTATION_UNFINISHED)
 _CHECK_AGENT = "on {0}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
+_OLD_DATA = f"on {{host}}: rm -r {ETCD_DATA}/NAME    # once the cluster is healthy and has the data you expect"
+_FIXES = {
+    # the check's name up to the first "-": one command per line
+    "DiskSpace": "on {host}: df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail    # find what uses the space",
+    "EtcdDisk": "on {host}: iostat -x 5    # check the disk's load; etcd needs a dedicated disk or an SSD",
+    "EtcdSpace": (
+        "kfctl etcd defrag\n"
+        "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
+    ),
+    etcd_copies.FOUND: _OLD_DATA,
+    etcd_copies.LIMIT_REACHED: _OLD_DATA,
+    "UnusedContainerd": "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
+    **{
+        f"NeighborTableIPv{family}": (
+            f"on {{host}}: sysctl -w net.ipv{family}.neigh.default.gc_thresh2=8192 "
+            f"net.ipv{family}.neigh.default.gc_thresh3=16384 | tee -a /etc/sysctl.d/90-neighbors.conf"
+        )
+        for family in (4, 6)
+    },
+    "Port": "on {host}: ss -tulnp    # find the process that uses the port",
+    "Swap": "on {host}: swapon --show",
+    "TimeSync": "on {host}: timedatectl    # install an NTP client such as chrony",
+    "Hostname": "on {host}: hostnamectl",
+    "NumCPU": "add CPUs to {host}",
+    "Mem": "add memory to {host}",
+    "CRI": "on {host}: systemctl status containerd",
+}
+_OTHER = "on {host}: correct what the check found; the agent repeats the check by itself"
 
 
-@dataclass(frozen=True)
-class Finding:
-    """A problem that `status` and `doctor` report. `command` is the fix, with one step per line.
-
-    `reason` is a CamelCase identifier for scripts (docs/concepts/health.md), or empty if the finding has none yet.
-    `hosts` lists all affected hosts, and `host` is set if there is exactly one.
-    """
-
-    summary: str
-    detail: str = ""
-    command: str = ""
-    host: str = ""
-    severity: Literal["error", "warning"] = "error"
-    reason: str = ""
-    hosts: tuple[str, ...] = ()
+def fix_for(check: Check, host: str) -> str:
+    """Return what to run for a failed check. The command never comes from the host."""
+    return _FIXES.get(check.name.partition("-")[0], _OTHER).format(host=host)
 
 
-def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Finding:
+def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Problem:
     """Return the finding for a component that is not ok: duration, cause, and the command that shows its logs.
 
     If the agent is not `connected`, the command is one to run on the host itself.
@@ -47,7 +61,7 @@ def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, con
     component = condition.name
     if condition.unknown:
         what, why = f"the health of {component} is unknown", f"the host is busy; {condition.message}"
-        return Finding(what, why, f"on {host}: uptime; top", host, "warning", UNKNOWN, (host,))
+        return Problem(Reason.UNKNOWN, what, why, f"on {host}: uptime; top", (host,), "warning", component)
     logs = {
         "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
         "docker": f"docker logs --tail 50 kubefort-{component}",
@@ -60,7 +74,8 @@ def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, con
         why, command = f"{cause.summary}; {why}", f"{cause.command.format(host=host)}\n{command}"
     elif condition.log:
         why = f"{why}; last log line: {condition.log[-1]}"
-    return Finding(f"{component} is unhealthy{since}", why, command, host, reason="ComponentUnhealthy", hosts=(host,))
+    what = f"{component} is unhealthy{since}"
+    return Problem(Reason.COMPONENT_UNHEALTHY, what, why, command, (host,), subject=component)
 
 
 def groups(overview: Overview) -> tuple[HostGroup, ...]:
@@ -69,9 +84,11 @@ def groups(overview: Overview) -> tuple[HostGroup, ...]:
     return overview.groups or concerns.grouped((row.name, row.concerns) for row in rows)
 
 
-def of_hosts(overview: Overview, ignored: Collection[str] = ()) -> Iterator[Finding]:
-    """Yield a finding for each large group of hosts, then those of single hosts. Skip the `ignored` reasons."""
-    single: dict[Concern, list[Finding]] = {}
+def problems(overview: Overview) -> Iterator[Problem]:
+    """Yield a finding for each large group of hosts, then those of single hosts."""
+    # The cluster's judgement reports required reboots, and an operation may be replacing certificates.
+    ignored = (Reason.REBOOT_REQUIRED, *(_ROTATING if overview.running else ()))
+    single: dict[Concern, list[Problem]] = {}
     by_concern = {Concern(each.reason, each.subject, each.severity): each for each in groups(overview)}
     for host in overview.known_hosts:
         for concern, evidence in concerns.of_host(host, overview.time, overview.version):
@@ -87,63 +104,67 @@ def of_hosts(overview: Overview, ignored: Collection[str] = ()) -> Iterator[Find
     yield from sorted((each for found in single.values() for each in found), key=lambda each: order[each.host])
 
 
-def _of_group(group: HostGroup, examples: list[Finding]) -> Finding:
+def _of_group(group: HostGroup, examples: list[Problem]) -> Problem:
     names, more = group.hosts[: fleet.EXAMPLES], len(group.hosts) - fleet.EXAMPLES
     where = f"{len(group.hosts)} host(s) ({', '.join(names)}{f' and {more} more' if more > 0 else ''})"
     if examples:
         first = examples[0]
-        what = "the agent is not connected" if group.reason == concerns.DISCONNECTED.reason else first.summary
+        what = "the agent is not connected" if group.reason == Reason.AGENT_DISCONNECTED else first.message
         why, command = f"on {first.host}: {first.detail}" if first.detail else "", first.command
     else:
         what, why, command = f"{group.reason} {group.subject}".strip(), "", f"kfctl nodes {names[0]} -o json"
-    host = names[0] if len(names) == 1 else ""
-    return Finding(f"{where}: {what}", why, command, host, group.severity, group.reason, group.hosts)
+    return Problem(group.reason, f"{where}: {what}", why, command, group.hosts, group.severity, group.subject)
 
 
-def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview: Overview) -> Finding:
+def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview: Overview) -> Problem:
     name, now = host.name, overview.time
     if isinstance(evidence, Condition):
         return unhealthy(name, evidence, host.run_modes.get(evidence.name, ""), now, connected=host.connected)
     if isinstance(evidence, Check):
-        prefix = f"preflight {evidence.name}: " if concern.reason == "PreflightFailed" else ""
-        found = Finding(prefix + evidence.message, quoted_hint(evidence), fix_for(evidence, name))
+        words = _check(concern.reason, evidence, name)
     elif isinstance(evidence, CertificateState):
-        found = _certificate(concern.reason, evidence, name, now)
+        words = _certificate(concern.reason, evidence, name, now)
     else:
-        found = _connection(concern.reason, host, now) or _state(concern.reason, host, overview)
-    reason = found.reason or concern.reason
-    return dataclasses.replace(found, host=name, hosts=(name,), severity=concern.severity, reason=reason)
+        words = _connection(concern.reason, host, now) or _state(concern.reason, host, overview)
+    reason = Reason.HOST_UNREACHABLE if concern == concerns.DISCONNECTED and host.unreachable else concern.reason
+    return Problem(reason, *words, (name,), concern.severity, concern.subject)
 
 
-def _certificate(reason: str, each: CertificateState, name: str, now: float) -> Finding:
-    if reason == "CertificateExpiring":
+def _check(reason: Reason, check: Check, name: str) -> _Words:
+    prefix = f"preflight {check.name}: " if reason == Reason.PREFLIGHT_FAILED else ""
+    repeats_fix = check.hint in _FIXES.get(check.name.partition("-")[0], "")
+    return prefix + check.message, "" if repeats_fix else f'the host suggests: "{check.hint}"', fix_for(check, name)
+
+
+def _certificate(reason: Reason, each: CertificateState, name: str, now: float) -> _Words:
+    if reason == Reason.CERTIFICATE_EXPIRING:
         left = f"{duration(each.not_after - now)} left" if each.not_after > now else "already expired"
         why = f"{left}; it should have been renewed automatically in the last third of its lifetime"
-        return Finding(f"certificate {each.name} expires soon", why, f"on {name}: journalctl -u kubefort-agent -n 50")
-    if reason == "ServedCertificateExpiring":
+        return f"certificate {each.name} expires soon", why, f"on {name}: journalctl -u kubefort-agent -n 50"
+    if reason == Reason.SERVED_CERTIFICATE_EXPIRING:
         what = f"the served certificate {each.name} is outdated and expires soon"
         why = "the component has not loaded the newer certificate from disk"
-        return Finding(what, why, f"kfctl certs renew --host {name}")
+        return what, why, f"kfctl certs renew --host {name}"
     what = f"two CAs are trusted for {each.bundled_with}"
-    return Finding(what, "the CA rotation is not finished", "kfctl certs rotate-ca")
+    return what, "the CA rotation is not finished", "kfctl certs rotate-ca"
 
 
-def _connection(reason: str, host: HostOverview, now: float) -> Finding | None:
+def _connection(reason: Reason, host: HostOverview, now: float) -> _Words | None:
     name = host.name
-    if reason == "IdentityContested":
+    if reason == Reason.IDENTITY_CONTESTED:
         why = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
         command = f"kfctl node revoke {name}\nkfctl node readmit {name}    # only if the host itself is not compromised"
-        return Finding("two machines use this host's client certificate", why, command)
-    if reason == "HostRefused":
+        return "two machines use this host's client certificate", why, command
+    if reason == Reason.HOST_REFUSED:
         what = "a machine that uses this host's client certificate was rejected"
-        return Finding(what, host.refusal, host.refused_hint)
-    if reason == "IdentityInvalid":
+        return what, host.refusal, host.refused_hint
+    if reason == Reason.IDENTITY_INVALID:
         command = f"kfctl node readmit {name}\non {name}, as root: run the printed command; the node is preserved"
         state = "has expired" if host.identity == "expired" else "was revoked"
-        return Finding(f"the agent's client certificate {state}", "", command)
-    if reason == "NoStatus":
-        return Finding("the agent has not reported yet", "", _CHECK_AGENT.format(name))
-    if reason != concerns.DISCONNECTED.reason:
+        return f"the agent's client certificate {state}", "", command
+    if reason == Reason.NO_STATUS:
+        return "the agent has not reported yet", "", _CHECK_AGENT.format(name)
+    if reason != Reason.AGENT_DISCONNECTED:
         return None
     ago = (
         f"last seen {duration(now - host.last_seen)} ago"
@@ -151,49 +172,49 @@ def _connection(reason: str, host: HostOverview, now: float) -> Finding | None:
         else "not seen since the coordinator started"
     )
     if not host.unreachable:
-        return Finding("the agent is not connected", ago, _CHECK_AGENT.format(name))
+        return "the agent is not connected", ago, _CHECK_AGENT.format(name)
     why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
     command = "check the host's power, network interface and cable, and any firewall between the hosts"
-    return Finding("the host is unreachable", why, command, reason="HostUnreachable")
+    return "the host is unreachable", why, command
 
 
-def _state(reason: str, host: HostOverview, overview: Overview) -> Finding:
+def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
     name, status = host.name, host.status
     assert status is not None
     pending = "; ".join(each.message for each in status.pending[:3])
     match reason:
-        case "AddressLost":
+        case Reason.ADDRESS_LOST:
             has = ", ".join(status.facts.addresses)
-            return Finding(
+            return (
                 f"the host no longer has its address {host.address}",
                 f"the host has {has}; certificates, etcd and other hosts use the old address",
                 f"on {name}: ip address    # assign {host.address} permanently, for example to a replaced interface",
             )
-        case "ClockSkew":
+        case Reason.CLOCK_SKEW:
             ahead = concerns.clock_ahead(host)
             what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
             why = "certificates, leases and VRRP advertisements require synchronized clocks"
-            return Finding(what, why, f"on {name}: timedatectl    # compare with the coordinator's host")
-        case "HostPaused":
+            return what, why, f"on {name}: timedatectl    # compare with the coordinator's host"
+        case Reason.HOST_PAUSED:
             what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
-            return Finding(what, f"pending changes: {pending}" if pending else "", f"kfctl node unpause {name}")
-        case "HostDiverged":
+            return what, f"pending changes: {pending}" if pending else "", f"kfctl node unpause {name}"
+        case Reason.HOST_DIVERGED:
             what, kept = "the host has diverged from the restored coordinator state", ", ".join(host.diverged)
             why = f"the host changed after the coordinator backup was made, and keeps its own {kept}"
-            return Finding(what, why, f"kfctl coordinator force-sync {name}")
-        case "Converging":
+            return what, why, f"kfctl coordinator force-sync {name}"
+        case Reason.CONVERGING:
             why = pending or f"the agent has not reported generation {host.generation} yet"
-            return Finding("the host is applying a change", why, "kfctl plan")
-        case "NotConverged":
+            return "the host is applying a change", why, "kfctl plan"
+        case Reason.NOT_CONVERGED:
             why = pending or "the agent reports no pending changes"
             if status.observed_generation != host.generation:
                 why = f"generation {status.observed_generation}, want {host.generation}"
-            return Finding("the host has not converged", why, "kfctl plan")
-        case "VersionMismatch":
+            return "the host has not converged", why, "kfctl plan"
+        case Reason.VERSION_MISMATCH:
             why = f"the agent has {status.version}, the coordinator {overview.version}"
-            return Finding("the agent runs a different Kubefort version", why, "install the same version on both hosts")
-        case "RebootUnresolved":
+            return "the agent runs a different Kubefort version", why, "install the same version on both hosts"
+        case Reason.REBOOT_UNRESOLVED:
             why = "check the boot loader's default entry; the schedule does not reboot for this again"
             what, command = "a reboot is still required after the last one", f"on {name}: uname -r; ls /boot"
-            return Finding(what, f"{', '.join(status.reboot_required or ())}; {why}", command)
-    return Finding(reason, command=f"kfctl nodes {name} -o json")
+            return what, f"{', '.join(status.reboot_required or ())}; {why}", command
+    return reason, "", f"kfctl nodes {name} -o json"

@@ -1,0 +1,245 @@
+"""Judge the cluster from the coordinator's overview: each problem with its cause and its fix."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from kubefort.diagnosis import hosts, vip
+from kubefort.model.crash_signatures import explain
+from kubefort.model.health import Problem, Reason
+from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.model.reboot import suspends_schedule
+from kubefort.model.text import duration
+
+FIRST_SNAPSHOT_S = 1200.0
+"""The age at which a new cluster must have a snapshot. The coordinator saves the first one after ten minutes."""
+
+MAX_FAILED = 5
+
+FLEET_CA_WARNING_S = 365 * 86400.0
+
+LATE_SNAPSHOT_S = 2 * 3600.0
+"""The grace period for a scheduled snapshot. A failed snapshot is retried after an hour."""
+
+_RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
+
+
+def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]:
+    """Return all problems, the most general first. `advice` adds the lasting risks of a cluster that works."""
+    return (
+        *_coordinator(overview),
+        *_operations(overview),
+        *_blocked(overview),
+        *hosts.problems(overview),
+        *_quorum(overview),
+        *(overview.health.problems if overview.health else ()),
+        *overview.service_problems,
+        *_pending_csrs(overview),
+        *vip.problems(overview),
+        *_snapshots(overview),
+        *_backup(overview),
+        *_reboots(overview),
+        *_fleet_ca(overview),
+        *_even_members(overview),
+        *(_single_coordinator(overview) if advice else ()),
+    )
+
+
+def healthy(found: Iterable[Problem]) -> bool:
+    """Return whether none of the problems is an error."""
+    return not any(each.severity == "error" for each in found)
+
+
+def _coordinator(overview: Overview) -> Iterator[Problem]:
+    if overview.cluster is None:
+        yield Problem(Reason.NO_CLUSTER, "no cluster exists yet", command="kfctl init --bundle DIR")
+    if overview.unconfirmed:
+        what = "the restored coordinator state has not been confirmed"
+        why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
+        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, "kfctl coordinator confirm")
+
+
+def _even_members(overview: Overview) -> Iterator[Problem]:
+    planes = len(overview.control_planes)
+    if planes and planes % 2 == 0 and not overview.running:
+        what, command = f"the cluster has {planes} control-plane hosts", "kfctl token create --role control-plane"
+        why = f"etcd with {planes} members tolerates no more failures than with {planes - 1}"
+        yield Problem(Reason.EVEN_CONTROL_PLANE_COUNT, what, why, command, severity="warning")
+
+
+def _fleet_ca(overview: Overview) -> Iterator[Problem]:
+    cas, command = overview.fleet_cas, "kfctl certs rotate-fleet-ca"
+    if len(cas) > 1 and not any(each.kind == "rotate-fleet-ca" for each in overview.running):
+        what, why = "the rotation of the fleet CA is not finished", "the old CA is still trusted"
+        yield Problem(Reason.FLEET_CA_ROTATION_UNFINISHED, what, why, command, severity="warning")
+    elif len(cas) == 1 and (left := cas[0].not_after - overview.time) < FLEET_CA_WARNING_S:
+        what, why = f"the fleet CA expires in {duration(left)}", "agents and kfctl cannot connect after that"
+        yield Problem(Reason.FLEET_CA_EXPIRING, what, why, command, severity="warning")
+
+
+def _pending_csrs(overview: Overview) -> Iterator[Problem]:
+    if overview.csrs:
+        what = f"{len(overview.csrs)} CSR(s) are waiting to be signed by the external CA"
+        why = "these certificates are not renewed automatically"
+        yield Problem(Reason.EXTERNAL_CSR_PENDING, what, why, "kfctl certs csr --output-dir DIR", severity="warning")
+
+
+def _quorum(overview: Overview) -> Iterator[Problem]:
+    """Report a lost etcd quorum, which blocks automatic repair. A member is down if it exited or is unreachable."""
+    reports = {
+        host.name: host.status.condition("etcd") if host.connected and host.status else None
+        for host in overview.control_planes
+    }
+    ended = {name: explain("etcd", each.log) for name, each in reports.items() if each and each.failed and each.log}
+    running, needed = len(reports) - len(ended), len(reports) // 2 + 1
+    if not ended or running >= needed:
+        unreachable = [host.name for host in overview.control_planes if host.unreachable]
+        reachable, members = running - len(unreachable), [each for each in reports.values() if each]
+        # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
+        if reachable < needed and members and all(each.failed for each in members):
+            names = ", ".join(unreachable)
+            yield Problem(
+                Reason.ETCD_QUORUM_LOST,
+                f"etcd has no quorum among reachable hosts: {reachable} of {len(reports)} members, {needed} required",
+                f"the coordinator cannot reach {names}",
+                f"restore power and network to {names}; etcd then recovers automatically\n"
+                "kfctl etcd restore --from-host HOST --dry-run    # only if they are permanently lost",
+            )
+        return
+    lost = [name for name, cause in ended.items() if cause is not None and cause.unusable]
+    if len(reports) - len(lost) >= needed:
+        first = ", ".join(name for name in ended if name not in lost)
+        command = f"repair etcd on {first} first (see above); the other members are then rebuilt automatically"
+    else:
+        command = "kfctl etcd restore SNAPSHOT --dry-run    # shows what would be lost; see `kfctl etcd snapshot list`"
+    what = f"etcd has no quorum: {running} of {len(reports)} members running, {needed} required"
+    yield Problem(Reason.ETCD_QUORUM_LOST, what, f"the etcd data on {', '.join(lost)} is lost" if lost else "", command)
+
+
+def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
+    """Return the newest verified etcd snapshot, or None."""
+    return max((each for each in overview.snapshots if each.verified), key=lambda each: each.created, default=None)
+
+
+def _is_established(overview: Overview) -> bool:
+    """Return whether the cluster is old enough to have a snapshot. The journal may no longer have its bootstrap."""
+    ended = [each for each in overview.operations if each.status == "succeeded" and each.ended]
+    created = [each for each in ended if each.kind == "bootstrap"][-1:] or ended[:1]
+    return overview.cluster is not None and any(overview.time - each.ended > FIRST_SNAPSHOT_S for each in created)
+
+
+def _snapshots(overview: Overview) -> Iterator[Problem]:
+    newest, command = newest_snapshot(overview), "kfctl etcd snapshot save"
+    if overview.cluster is None or any(each.kind == "etcd-snapshot" for each in overview.running):
+        return
+    interval = overview.cluster.etcd_snapshots.interval_hours * 3600.0
+    if newest is None:
+        if _is_established(overview):
+            why = "the cluster cannot be restored if a majority of the control-plane hosts is lost"
+            yield Problem(Reason.SNAPSHOT_MISSING, "no verified etcd snapshot exists", why, command, severity="warning")
+    elif interval and overview.time - newest.created > interval + LATE_SNAPSHOT_S:
+        why = f"a snapshot is scheduled every {duration(interval)}"
+        what = f"the newest verified etcd snapshot is {duration(overview.time - newest.created)} old"
+        yield Problem(Reason.SNAPSHOT_TOO_OLD, what, why, command, severity="warning")
+    elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
+        what = "the newest etcd snapshot has not been uploaded to S3"
+        why = "if the upload failed, `kfctl events` shows the cause (EtcdNotUploaded)"
+        yield Problem(Reason.SNAPSHOT_NOT_UPLOADED, what, why, command, severity="warning")
+
+
+def _reboots(overview: Overview) -> Iterator[Problem]:
+    """Report a stopped reboot, and the hosts that require a reboot which no schedule is going to give them."""
+    scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
+    again = "kfctl node reboot --all --if-required"
+    last = suspends_schedule(overview.operations)
+    if last and (scheduled or (last.status == "paused" and not last.superseded_by)):
+        what = "the reboot schedule is suspended" if scheduled else "a rolling reboot is paused"
+        why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
+        command = f"kfctl operation resume {last.id}\nor, to start again: {again}" if last.resumable else again
+        yield Problem(Reason.REBOOT_STOPPED, what, why, command, severity="warning")
+    names = next((each.hosts for each in hosts.groups(overview) if each.reason == Reason.REBOOT_REQUIRED), ())
+    if names and not scheduled and not overview.running:
+        causes = {host.name: host.status.reboot_required for host in overview.known_hosts if host.status}
+        why = "; ".join(f"{name}: {', '.join(causes[name] or ())}" for name in names[:3] if name in causes)
+        what = f"{len(names)} host(s) require a reboot"
+        yield Problem(Reason.REBOOT_REQUIRED, what, why, again, names, "warning")
+
+
+def _backup(overview: Overview) -> Iterator[Problem]:
+    """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
+    backup, where = overview.backup, overview.address or "the coordinator's host"
+    command = f"kfctl coordinator backup FILE    # on {where}; keep FILE on another machine"
+    if backup is None:
+        if overview.snapshots or _is_established(overview):
+            why = "without the key in a backup, no etcd snapshot can be decrypted after the coordinator is lost"
+            yield Problem(Reason.BACKUP_MISSING, "no coordinator backup is recorded", why, command, severity="warning")
+    elif overview.cluster is not None and (backup.missing_keys or backup.changed):
+        reasons = [f"it lacks {', '.join(backup.missing_keys)}"] if backup.missing_keys else []
+        reasons += [f"changed since: {', '.join(backup.changed)}"] if backup.changed else []
+        what = f"the coordinator backup from {duration(overview.time - backup.created)} ago is out of date"
+        yield Problem(Reason.BACKUP_OUTDATED, what, "; ".join(reasons), command, severity="warning")
+
+
+def _operations(overview: Overview) -> Iterator[Problem]:
+    failed = overview.failed
+    if len(failed) > MAX_FAILED:
+        what = f"{len(failed) - MAX_FAILED} earlier operations failed"
+        yield Problem(Reason.OPERATION_FAILED, what, command="kfctl operation list")
+    for operation in sorted(failed, key=lambda o: o.created)[-MAX_FAILED:]:
+        where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
+        why = f"{where}: {operation.error}" if where else operation.error
+        commands = [operation.hint] if operation.hint else []
+        if operation.id not in operation.hint:
+            commands.append(f"kfctl operation resume {operation.id}")
+        if not operation.resumable:
+            commands = ["re-run the command that started it; this operation can no longer be resumed"]
+        commands.append(f"or, to leave things as they are: kfctl operation abort {operation.id}")
+        yield Problem(Reason.OPERATION_FAILED, f"{operation.title} failed", why, "\n".join(commands))
+
+
+def _blocked(overview: Overview) -> Iterator[Problem]:
+    """Report queued operations that wait for one that has stopped."""
+    stopped = {each.id: each for each in overview.operations if each.status in ("failed", "paused", "aborted")}
+    for operation in overview.operations:
+        if operation.status == "queued" and (before := stopped.get(operation.after)):
+            resume = f"kfctl operation resume {before.id}\nor, " if before.resumable else ""
+            yield Problem(
+                Reason.OPERATION_BLOCKED,
+                f"{operation.title} ({operation.id}) is queued and cannot start",
+                f"it waits for {before.id}, whose status is {before.status}",
+                f"{resume}to cancel it: kfctl operation abort {operation.id}",
+                severity="warning",
+            )
+
+
+def _single_coordinator(overview: Overview) -> Iterator[Problem]:
+    """Warn if the control plane tolerates the loss of a host, but the coordinator does not."""
+    planes = len(overview.control_planes)
+    if overview.cluster is None or overview.store == "etcd" or planes < 3:
+        return
+    if overview.cluster.store == "etcd" and any(each.kind in _RETURN_TO_ETCD for each in overview.running):
+        return  # the operation that left etcd returns to it
+    backup = overview.backup
+    if backup is None:
+        age = "it was never backed up"
+        loss = "the CA that agents trust, the settings and the key to all etcd snapshots would be lost for good"
+    else:
+        age = f"its last backup is {duration(max(0.0, overview.time - backup.created))} old"
+        since = ", ".join((*backup.missing_keys, *backup.changed))
+        loss = "restoring the backup would undo all later changes and revocations" + (f" ({since})" if since else "")
+    detail = (
+        "if its host is lost, Kubernetes, the virtual IP and the agents keep running, but kfctl, joins, upgrades, "
+        f"certificate renewal, etcd snapshots and etcd repairs stop; {loss}"
+    )
+    replicate = "kfctl coordinator store etcd    # runs a coordinator on every control-plane host"
+    if overview.cluster.store == "etcd":
+        replicate = (
+            "kfctl coordinator store etcd    # automatic once all control-plane hosts are healthy on one version"
+        )
+    yield Problem(
+        Reason.SINGLE_COORDINATOR,
+        f"{planes} control-plane hosts depend on one coordinator at {overview.address}, and {age}",
+        detail,
+        f"{replicate}\nkfctl coordinator backup FILE    # keep FILE on another machine",
+        severity="warning",
+    )
