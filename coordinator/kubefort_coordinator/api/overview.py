@@ -15,6 +15,7 @@ from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.agents.sessions import is_reachable
+from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.fleet_view import FleetView, without_hosts
 from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.context import Coordinator
@@ -88,5 +89,6 @@ class Overviews:
                 replace(seen, unreachable=True) if unreachable and name in unreachable and not seen.connected else seen
             )
 
-        overview = replace(without_hosts(self._coordinator, map(summarized, self._runner.states())), health=health)
+        overview = without_hosts(self._coordinator, map(summarized, self._runner.states()))
+        overview = replace(overview, addons=drift.overview(self._coordinator), health=health)
         return fleet.with_hosts(overview, rows, query, host, page_bytes)

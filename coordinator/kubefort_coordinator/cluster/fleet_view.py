@@ -16,7 +16,6 @@ from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster import backup_coverage, fleet_ca, snapshots
-from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
@@ -134,7 +133,7 @@ def describe(
 
 
 def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]) -> Overview:
-    """Return the overview of the cluster, for `fleet.with_hosts` to complete."""
+    """Return what is needed to judge the cluster. `fleet.with_hosts` adds the hosts."""
     record, fields = coordinator.records.cluster(), SnapshotOverview.__struct_fields__
     saved = snapshots.listed(coordinator.directory, coordinator.records)
     return Overview(
@@ -149,7 +148,6 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         store=coordinator.store_kind,
         address=coordinator.records.settings().address,
         csrs=external_ca.pending_csrs(coordinator.records),
-        addons=drift.overview(coordinator),
         fleet_cas=fleet_ca.certificates(coordinator),
         service_addresses=holders.overview(coordinator),
         service_problems=holders.problems(coordinator),

@@ -281,3 +281,12 @@ def test_diverged_host_suggests_force_sync() -> None:
     assert "diverged" in found.message
     assert found.command == "kfctl coordinator force-sync cp1"
     assert "etcd, peers" in found.detail
+
+
+@pytest.mark.parametrize(
+    ("kind", "age", "late"), [("bootstrap", 60, False), ("bootstrap", 3600, True), ("adopt", 3600, True)]
+)
+def test_snapshot_and_backup_are_due_also_without_a_bootstrap_in_the_journal(kind: str, age: float, late: bool) -> None:
+    created = msgspec.structs.replace(operation("succeeded"), kind=kind, ended=10_000.0 - age)
+    seen = overview(host("cp1", True), operations=(created,), time=10_000.0)
+    assert [each.reason for each in findings(seen)] == [Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING] * late

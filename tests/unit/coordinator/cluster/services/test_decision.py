@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from kfctl.output import service_addresses
-from kubefort.diagnosis.cluster import findings
+from kubefort.diagnosis.cluster import findings, healthy
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.health import Reason
@@ -255,7 +255,7 @@ async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, A
     seen = overview(coordinator)
     found = [each.reason for each in findings(seen) if each.reason.startswith("Address")]
     assert found == ([reason] if reason else [])
-    assert service_addresses.has_failed(seen) == bool(reason)
+    assert healthy(seen.service_problems) == (not reason)
     assert service_addresses.document(seen)[0]["holder"] == ("" if reason else "w1")
     assert WEB in service_addresses.page(seen)
 
