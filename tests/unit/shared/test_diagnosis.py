@@ -144,7 +144,7 @@ def test_a_healthy_host_that_takes_a_change_is_no_error(
     conditions = (Condition("kubelet", healthy),)
     one = host("w1", role="worker", converged=not pending, pending=lines, conditions=conditions)
     one = msgspec.structs.replace(one, generation=one.generation + behind, published=overview().time - age)
-    found = {each.reason: each.severity for each in findings(overview(one, vip=False))}
+    found = {each.reason.value: each.severity for each in findings(overview(one, vip=False))}
     assert found[expected] == ("warning" if expected == "Converging" else "error")
     assert len(found) == (1 if healthy else 2)
     assert all(each.detail for each in findings(overview(one, vip=False)) if each.reason == expected)

@@ -26,8 +26,8 @@ from tests.support.paths import REPOSITORY
 
 
 async def kfctl(config: Path, command: str) -> Any:
-    program = str(Path(sys.executable).with_name("kfctl"))
-    result = await run(program, "--kfctl-config", str(config), command, "-o", "json", check=False, timeout=120)
+    binary = str(Path(sys.executable).with_name("kfctl"))
+    result = await run(binary, "--kfctl-config", str(config), command, "-o", "json", check=False, timeout=120)
     return json.loads(result.stdout)
 
 
@@ -50,7 +50,9 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
     records.put_cluster(replace(cluster, cluster=replace(cluster.cluster, vip=VirtualIP("192.0.2.1"))))
     (created,) = (each for each in records.operations() if each.state.kind == "bootstrap")
     records.put_operation(replace(created, state=replace(created.state, ended=time.time() - 3600)))
-    records.put_operation(OperationRecord(OperationState("drain-99", "drain", "Drain", "failed", ()), {}, ("w-1",)))
+    records.put_operation(
+        OperationRecord(OperationState("restart-99", "restart", "Restart", "failed", ()), {}, ("w-1",))
+    )
     coordinator.publisher.update_host("w-1", paused_until=time.time() + 600)
 
     status, doctor, page = await asyncio.gather(kfctl(config, "status"), kfctl(config, "doctor"), dashboard(config))

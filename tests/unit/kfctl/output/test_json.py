@@ -143,7 +143,7 @@ def shape(value: object, seen: dict[str, str]) -> str:
     name = KNOWN.get(frozenset(value))
     if name is None:
         return inside
-    seen[name] = inside
+    seen[name] = max(inside, seen.get(name, ""), key=len)  # an empty list does not show its items
     return name
 
 
