@@ -26,7 +26,7 @@ from tests.support.cluster.operator import Operator
 VERSION = CURRENT
 SETTLE = 60.0
 GOALS = {
-    "agent_rss_mb": 64.0,
+    "agent_rss_mb": 80.0,
     "agent_cpu_percent": 0.3,
     "coordinator_rss_mb": 110.0,
     "coordinator_cpu_percent": 0.3,

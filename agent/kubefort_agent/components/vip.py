@@ -18,8 +18,7 @@ from kubefort.system import files
 from kubefort.system.paths import PKI
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.interfaces import on_subnet_of
-from kubefort_agent.host.netlink import interface_of
+from kubefort_agent.host.interfaces import interface_of, on_subnet_of
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
 from kubefort_agent.resources.secret import CACHE_DIRECTORY

@@ -15,8 +15,7 @@ from kubefort.model.vip_services import CONFIG_PATH, ServicesFile, SharedAddress
 from kubefort.system import files
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.interfaces import on_subnets_of, subnets
-from kubefort_agent.host.netlink import interface_of
+from kubefort_agent.host.interfaces import interface_of, on_subnets_of, subnets
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
 from kubefort_agent.resources.secret import CACHE_DIRECTORY

@@ -14,9 +14,9 @@ from kubefort.model.spec import Artifact, NodeSpec
 from kubefort.system.paths import ROUTES
 
 from kubefort_agent.host.containerd import Containerd
-from kubefort_agent.host.netlink import Routes
 from kubefort_agent.host.pki import Pki
 from kubefort_agent.host.route_file import RouteFile
+from kubefort_agent.host.routes import Routes
 from kubefort_agent.host.systemd import Systemd
 
 T = TypeVar("T")

@@ -10,8 +10,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
 from kubefort_agent.host import Host, facts, kernel
-from kubefort_agent.host.interfaces import behind_gateway, on_subnet_of
-from kubefort_agent.host.netlink import advertised_defaults, host_networks
+from kubefort_agent.host.interfaces import advertised_defaults, behind_gateway, host_networks, on_subnet_of
 from kubefort_agent.preflight.firewall import has_ipv6
 
 

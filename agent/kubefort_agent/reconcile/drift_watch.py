@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kubefort_agent.host import netfilter
 from kubefort_agent.host.filewatch import FileWatch
-from kubefort_agent.host.routewatch import RouteWatch
+from kubefort_agent.host.routes import RouteWatch
 from kubefort_agent.resources import Masquerade, PodRoutes, Resource
 
 SETTLE = 1.0

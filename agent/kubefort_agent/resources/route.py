@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.routes import pack_network, pack_route
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.netlink import is_within
+from kubefort_agent.host.routes import is_within
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import RemoveRoute, Undo
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
+from collections.abc import Iterable
 
 _SO_ATTACH_FILTER = 26
-_LOAD_BYTE, _LOAD_HALF, _LOAD_BYTE_AFTER_HEADER, _HEADER_TO_X = 0x30, 0x28, 0x50, 0xB1
+_LOAD_BYTE, _LOAD_HALF, _LOAD_WORD, _LOAD_BYTE_AFTER_HEADER, _HEADER_TO_X = 0x30, 0x28, 0x20, 0x50, 0xB1
 _STORE, _LOAD_STORED_TO_X, _SHIFT_LEFT, _ADD, _ADD_X, _SUBTRACT_X = 0x02, 0x61, 0x64, 0x04, 0x0C, 0x1C
 _AND, _EQUAL, _RETURN = 0x54, 0x15, 0x06
 _ACCEPT = 0xFFFF
@@ -59,11 +60,17 @@ def build_filter(vrid: int, *, others: bool) -> list[Instruction]:
     ]
 
 
-def ignore_new_addresses() -> list[Instruction]:
-    """Build a filter for an rtnetlink socket that drops RTM_NEWADDR, which every renewal of the VIP triggers."""
+def interface_events(indexes: Iterable[int]) -> list[Instruction]:
+    """Build a filter for an rtnetlink socket that accepts the link and address events of these interfaces.
+
+    It drops RTM_NEWADDR, which every renewal of the VIP triggers.
+    """
     # Netlink uses host byte order, but BPF always loads big-endian values.
     new_address = int.from_bytes(struct.pack("=H", 20), "big")
-    return [(_LOAD_HALF, 0, 0, 4), (_EQUAL, 0, 1, new_address), (_RETURN, 0, 0, 0), (_RETURN, 0, 0, _ACCEPT)]
+    program = [(_LOAD_HALF, 0, 0, 4), (_EQUAL, 0, 1, new_address), (_RETURN, 0, 0, 0), (_LOAD_WORD, 0, 0, 20)]
+    for index in indexes:
+        program += [(_EQUAL, 0, 1, socket.htonl(index)), (_RETURN, 0, 0, _ACCEPT)]
+    return [*program, (_RETURN, 0, 0, 0)]
 
 
 def neighbours(size: int, low: int, high: int) -> list[Instruction]:

@@ -5,24 +5,23 @@ kubefort.model.vip defines its configuration file and its status socket.
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-# Keep msgspec from importing typing_extensions, which pulls in inspect and ast: 1.5 MB of locked memory.
-sys.modules.setdefault("typing_extensions", None)  # type: ignore[arg-type]
+import msgspec
+from kubefort.errors import KubefortError
+from kubefort.model import vip, vip_services
 
-import msgspec  # noqa: E402
-from kubefort.errors import KubefortError  # noqa: E402
-from kubefort.model import vip, vip_services  # noqa: E402
-
-from kubefort_agent.vip.drain import Drain  # noqa: E402
-from kubefort_agent.vip.netlink import Kernel  # noqa: E402
-from kubefort_agent.vip.ownership import remove_all  # noqa: E402
-from kubefort_agent.vip.probe import PROBE_DURATION_S, probe  # noqa: E402
-from kubefort_agent.vip.process import Process  # noqa: E402
-from kubefort_agent.vip.realtime import log  # noqa: E402
-from kubefort_agent.vip.service_rules import Rules  # noqa: E402
+from kubefort_agent.vip import client, metrics
+from kubefort_agent.vip.drain import Drain
+from kubefort_agent.vip.netlink import Kernel
+from kubefort_agent.vip.ownership import remove_all
+from kubefort_agent.vip.probe import PROBE_DURATION_S, probe
+from kubefort_agent.vip.process import Process
+from kubefort_agent.vip.realtime import log
+from kubefort_agent.vip.service_rules import Rules
 
 USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--services FILE] [--run-dir DIR] [--state-dir DIR]
 
@@ -44,7 +43,6 @@ options:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a kubefort-vip command and return its exit code."""
-    # Parse by hand: argparse would add 0.5 MB to a long-running process whose memory is locked.
     argv = list(sys.argv[1:] if arguments is None else arguments)
     paths = {
         "--config": vip.CONFIG_PATH,
@@ -74,11 +72,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":
-            # Import lazily: the long-running process does not need asyncio.
-            import asyncio
-
-            from kubefort_agent.vip import client, metrics
-
             request = vip.VipRequest(command="status")
             reply = asyncio.run(client.ask(request, paths["--run-dir"] / vip.SOCKET_PATH.name))
             print(metrics.text(reply.status) if reply.status else "", end="")

@@ -40,7 +40,7 @@ def log(level: int, message: str) -> None:
 
 
 def enter() -> list[str]:
-    """Enable real-time scheduling, lock memory and disable the cyclic GC. Return a warning for each denied feature."""
+    """Enable real-time scheduling and lock memory. Return a warning for each denied feature."""
     denied = []
     # Free memory before locking it.
     trim_memory()
@@ -59,10 +59,12 @@ def enter() -> list[str]:
 
 
 def trim_memory() -> None:
-    """Free the memory that only startup needed, and disable the cyclic garbage collector."""
+    """Free the memory that only startup needed, and hide the remaining objects from the garbage collector."""
     gc.collect()
     gc.freeze()
-    gc.disable()
+    # The collector must stay enabled, because pyroute2's messages are reference cycles. It schedules full collections
+    # by the number of objects that the last one saw, so run one that sees none. They then stay frequent and short.
+    gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     drop_file_pages()
 

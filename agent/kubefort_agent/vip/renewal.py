@@ -10,9 +10,8 @@ import _thread
 import contextlib
 import socket
 
-from kubefort.errors import Unavailable
-
-from kubefort_agent.vip.netlink import Kernel
+from kubefort_agent import raw_netlink
+from kubefort_agent.vip.netlink import rejected, renewal_requests
 from kubefort_agent.vip.realtime import schedule
 
 _DONE, _FAILED = b".", b"!"
@@ -22,13 +21,13 @@ class Renewal:
     """The renewal thread. Call `finish` when `fileno` is readable: after a failure, or a success unless `quiet`."""
 
     def __init__(self, index: int, cidrs: tuple[str, ...], lifetime_s: int) -> None:
-        self._index, self._cidrs, self._lifetime = index, cidrs, lifetime_s
+        self._requests = renewal_requests(index, cidrs, lifetime_s)
         self._loop, self._worker = socket.socketpair()
         self._loop.setblocking(False)
-        self._kernel = Kernel(events=False)
+        self._netlink = raw_netlink.connect(raw_netlink.ROUTE)
         self.busy = False
         self.quiet = False
-        self.failure = ""
+        self._errno = 0
         _thread.stack_size(256 * 1024)
         _thread.start_new_thread(self._work, ())
 
@@ -55,22 +54,16 @@ class Renewal:
         except BlockingIOError:
             return
         if failed:
-            raise Unavailable(self.failure)
+            raise rejected(self._errno)
 
     def _work(self) -> None:
         with contextlib.suppress(OSError):
             # Use the same priority as the event loop, because both threads share the GIL.
             schedule()
-        with self._worker, contextlib.suppress(OSError):
+        with self._worker, self._netlink, contextlib.suppress(OSError):
             while self._worker.recv(1):
-                try:
-                    for cidr in self._cidrs:
-                        self._kernel.replace_address(self._index, cidr, self._lifetime)
-                    self.busy = False
-                    # Read `quiet` after the renewal: if the VIP was released meanwhile, the loop must remove it again.
-                    if not self.quiet:
-                        self._worker.send(_DONE)
-                except Unavailable as error:
-                    self.failure, self.busy = error.message, False
-                    self._worker.send(_FAILED)
-        self._kernel.close()
+                code = max(raw_netlink.change(self._netlink, request) for request in self._requests)
+                self._errno, self.busy = code or self._errno, False
+                # Read `quiet` after the renewal: if the VIP was released meanwhile, the loop must remove it again.
+                if code or not self.quiet:
+                    self._worker.send(_FAILED if code else _DONE)

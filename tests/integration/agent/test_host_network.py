@@ -11,7 +11,7 @@ import pytest
 PREPARE = """
 import asyncio, os, subprocess, sys, textwrap
 from kubefort_agent.host import firewall
-from kubefort_agent.host.netlink import Routes
+from kubefort_agent.host.routes import Routes
 
 def sh(text):
     return subprocess.run(text.split(), check=True, capture_output=True, text=True).stdout

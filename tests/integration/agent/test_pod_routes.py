@@ -17,7 +17,8 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.routes import RouteUpdate, difference, digest_of, encode_update
 from kubefort.model.spec import Node
 from kubefort_agent.components.network import pod_routes
-from kubefort_agent.host import Host, route_socket
+from kubefort_agent.host import Host
+from kubefort_agent.host.routes import Routes
 from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.resources.undo import RemoveRoute
 from tests.support.agent.reconciler import Life, Wanted, stage
@@ -76,9 +77,9 @@ def test_routes_to_5000_hosts_follow_differences_and_return_after_a_reboot(tmp_p
 
         new = table(5001) | {"10.0.7.0/24": "172.16.99.7"}  # a join, and a reused CIDR
         del new["10.0.9.0/24"], new["fd00:0:1:a::/64"]
-        calls, read, change = [], route_socket.read, route_socket.change
-        route_socket.read = lambda: calls.append("read") or read()
-        route_socket.change = lambda routes: calls.append(len(routes)) or change(routes)
+        calls, read, change = [], Routes.read, Routes.change
+        Routes.read = lambda self: calls.append("read") or read(self)
+        Routes.change = lambda self, routes: calls.append(len(routes)) or change(self, routes)
         assert send(life, new, old) and await life.cycle()
         assert calls == [5] and len(life.report.events) == 1
         assert kernel() == others(new)

@@ -5,13 +5,11 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Mapping
 
-from kubefort_agent.host.netlink import Routes
-from kubefort_agent.host.route_socket import KernelRoute
+from kubefort_agent.host.routes import KernelRoute, Routes
 
 
 class FakeRoutes(Routes):
     def __init__(self) -> None:
-        super().__init__()
         self.packed: dict[bytes, bytes] = {}
 
     @property

@@ -78,7 +78,7 @@ def test_service_does_not_import_heavy_modules() -> None:
         "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.preflight.registry, "
         "kubefort_agent.service.agent, kubefort.pki.identity\n"
         "kubefort_agent.preflight.registry.checkers()\n"
-        "print(sorted({'cryptography', 'docker', 'httpx', 'pyroute2', 'rich.console'} & set(sys.modules)))"
+        "print(sorted({'cryptography', 'docker', 'httpx', 'rich.console'} & set(sys.modules)))"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
     assert ran.stdout.strip() == "[]"

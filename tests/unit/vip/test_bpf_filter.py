@@ -18,8 +18,8 @@ def run(instructions: list[Instruction], packet: bytes) -> bool:
         at += 1
         if code in (0x30, 0x50):
             a = packet[k + (x if code == 0x50 else 0)]
-        elif code == 0x28:
-            a = struct.unpack_from("!H", packet, k)[0]
+        elif code in (0x28, 0x20):
+            a = struct.unpack_from("!H" if code == 0x28 else "!I", packet, k)[0]
         elif code == 0xB1:
             x = 4 * (packet[k] & 15)
         elif code == 0x02:
@@ -68,9 +68,11 @@ def test_each_packet_reaches_exactly_one_of_the_two_sockets(data: bytes, accepte
     assert run(bpf_filter.build_filter(51, others=True), data) is not accepted
 
 
-@pytest.mark.parametrize(("kind", "accepted"), [(20, False), (21, True), (16, True)])
-def test_netlink_filter_drops_only_new_address_events(kind: int, accepted: bool) -> None:
-    assert run(bpf_filter.ignore_new_addresses(), struct.pack("=IHHII", 16, kind, 0, 0, 0)) is accepted
+@pytest.mark.parametrize(
+    ("kind", "index", "accepted"), [(20, 7, False), (21, 7, True), (16, 7, True), (16, 300, True), (16, 8, False)]
+)
+def test_netlink_filter_drops_new_addresses_and_other_interfaces(kind: int, index: int, accepted: bool) -> None:
+    assert run(bpf_filter.interface_events([7, 300]), struct.pack("=IHHII4xi", 24, kind, 0, 0, 0, index)) is accepted
 
 
 def test_only_neighbour_advertisements_reach_the_detector() -> None:

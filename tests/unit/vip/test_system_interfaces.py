@@ -105,14 +105,6 @@ def test_neighbour_advertisement_has_the_override_flag_and_a_valid_checksum() ->
     assert codec.checksum(pseudo + body) == 0
 
 
-def test_netlink_parser_reads_valid_messages_and_stops_at_malformed_ones() -> None:
-    assert netlink._messages(b"") == []
-    assert netlink._messages(struct.pack("=IHHII", 3, 16, 0, 0, 0)) == []
-    assert netlink._attributes(netlink._attribute(3, b"eth0\0") + netlink._attribute(1, MAC)) == {3: b"eth0\0", 1: MAC}
-    body = struct.pack("=BxHiII", 0, 1, 7, 0x41, 0) + netlink._attribute(3, b"eth0\0") + netlink._attribute(1, MAC)
-    assert netlink._parse_link(body) == netlink.Link(7, "eth0", MAC, True)
-
-
 @pytest.mark.parametrize(("source", "family"), [("10.0.0.1", "ip"), ("fd00::1", "ip6")])
 def test_forwarding_rules_contain_the_vip_and_the_old_master(source: str, family: str) -> None:
     address = "10.0.0.100/32" if family == "ip" else "fd00::100/128"

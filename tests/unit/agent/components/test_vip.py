@@ -9,7 +9,7 @@ from kubefort.model import vip
 from kubefort.model.cluster import VirtualIP
 from kubefort_agent.components.vip import VipConfig, interfaces, vip_file
 from kubefort_agent.host import Host
-from kubefort_agent.host.netlink import interface_of
+from kubefort_agent.host.interfaces import interface_of
 
 from tests.support.agent.specs import CP1, CP2, EXISTING, KEYS, VIP, make_cluster, make_spec
 

@@ -1,23 +1,10 @@
 from __future__ import annotations
 
-import struct
 from types import SimpleNamespace
 
 import pytest
 from kubefort_agent.host import Host, firewall, netfilter
 from kubefort_agent.resources import Masquerade, masquerade
-
-
-def answer(kind: int, attribute: int = netfilter.GEN_ID, number: int = 77) -> bytes:
-    body = b"\0\0\0\0" + struct.pack("=HH", 8, attribute) + struct.pack("!I", number)
-    return struct.pack("=IHHII", 16 + len(body), kind, 0, 1, 0) + body
-
-
-def test_generation_is_parsed_from_netlink_response() -> None:
-    assert netfilter.parse(answer(netfilter.NEWGEN)) == 77
-    assert netfilter.parse(answer(netfilter.NEWGEN, attribute=2)) is None
-    assert netfilter.parse(answer(2)) is None, "NLMSG_ERROR"
-    assert netfilter.parse(b"") is None
 
 
 async def test_rules_are_listed_again_only_when_some_rule_has_changed(
