@@ -12,14 +12,13 @@ from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import ConflictDetector
 from kubefort_agent.vip.connections import Connections
 from kubefort_agent.vip.drain import Drain
-from kubefort_agent.vip.eligibility import Eligibility
-from kubefort_agent.vip.events import Events
 from kubefort_agent.vip.group import REJOIN_FIELDS, Group
+from kubefort_agent.vip.health import Eligibility
 from kubefort_agent.vip.machine import Action, Announce, Claim, Prepare, Release, Send, State, StateMachine, settings
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel, Link, LinkEvent
 from kubefort_agent.vip.ownership import Ownership
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
-from kubefort_agent.vip.report import Counters, document
+from kubefort_agent.vip.report import Counters, Events, document
 from kubefort_agent.vip.sequence_store import SequenceStore
 from kubefort_agent.vip.sockets import VrrpSockets
 from kubefort_agent.vip.status import Client, StatusServer

@@ -4,7 +4,7 @@
          ▲                    ▲ ◀──higher priority, or handover──┘
          └──shutdown, link down┴── from both states
 
-It extends the RFC in these ways, and lets the backups take turns (turns.py):
+It extends the RFC in these ways, and lets the backups take turns (`_turn`):
 
 - An unhealthy router lowers its priority instead of leaving the group.
 - A router whose server is only slow lowers it less. A backup that is doing better takes over, with a drain.
@@ -22,7 +22,6 @@ from enum import Enum
 import msgspec
 from kubefort.model.vip import VipFile
 
-from kubefort_agent.vip import turns
 from kubefort_agent.vip.codec import pack
 
 HEALTH_PENALTY = 100
@@ -35,6 +34,12 @@ MAX_IGNORED_ADVERTS = 8
 IGNORED_HOLD_S = 30.0
 OFFER_TIMEOUT_S = 1.0
 PREPARE_TIMEOUT_S = 0.3
+
+_HIGHEST_IN_TURN = 254
+# Lower priorities were chosen for another reason, and their skew times keep them apart.
+_LOWEST_IN_TURN = 246
+# The last turn must come before the skew time of an unhealthy router, which is 0.4 intervals.
+_LAST_TURN = 3
 
 
 class State(Enum):
@@ -311,12 +316,12 @@ class StateMachine:
         own = self.priority(now)
         if priority >= own or not self._preempts(now, priority):
             self.master_interval = interval
-            self.deadline = now + self.master_down_interval(now) + turns.after_silence(own, priority, interval)
+            self.deadline = now + self.master_down_interval(now) + _turn_after_silence(own, priority, interval)
             return self._relieve(now, priority) if slow else []
         # Preempt the live master: let the master down timer expire, and do not extend it.
         self._grace_used = True
         if self._is_unhealthy(now, priority) and self.deadline is not None:
-            wait = turns.after_failed_check(own, priority + HEALTH_PENALTY, interval)
+            wait = _turn_after_failed_check(own, priority + HEALTH_PENALTY, interval)
             self.deadline = min(self.deadline, now + wait + self.skew_time(now))
         return []
 
@@ -357,7 +362,7 @@ class StateMachine:
         """Take over from a master whose server is slow, if this router is doing better and has waited long enough."""
         if self.takeover_delay is None or now < self._ignored_until:
             return []
-        wait = self.takeover_delay + turns.after_slow_check(self.settings.priority, priority + SLOW_PENALTY)
+        wait = self.takeover_delay + _turn_after_slow_check(self.settings.priority, priority + SLOW_PENALTY)
         if now - self._slow_since < wait:
             return []
         deadline = self.deadline
@@ -452,3 +457,28 @@ class StateMachine:
         self.handing_over = self._grace_used = self._relieving = False
         self._slow_since = math.inf
         self._preparing = self._live_master = None
+
+
+def _turn(own: int, master: int) -> int:
+    """Return how many backups come before the router with priority `own`, at most _LAST_TURN.
+
+    Backups take turns, so that only one of them takes the address. Kubefort gives its routers the priorities 254, 253,
+    and so on, because that makes planned moves fast. Their skew times then differ by 0.4 ms, which is less than it
+    takes to claim the address and advertise.
+    """
+    return max(0, min(_HIGHEST_IN_TURN - own - (own < master <= _HIGHEST_IN_TURN), _LAST_TURN))
+
+
+def _turn_after_silence(own: int, master: int, interval: float) -> float:
+    """Return what to add to the master down interval. The first backup adds nothing, so failover is no slower."""
+    return _turn(own, master) * interval / 10 if own >= _LOWEST_IN_TURN else 0.0
+
+
+def _turn_after_failed_check(own: int, master: int, interval: float) -> float:
+    """Return how long to wait, besides the skew time, after a master with this configured priority became unhealthy."""
+    return interval + _turn(own, master) * interval / 4
+
+
+def _turn_after_slow_check(own: int, master: int) -> float:
+    """Return how long to wait for the earlier backups to relieve a slow master. Each must first set up forwarding."""
+    return _turn(own, master) * 0.2

@@ -21,7 +21,7 @@ from kubefort_agent.vip.ownership import remove_all
 from kubefort_agent.vip.probe import PROBE_DURATION_S, probe
 from kubefort_agent.vip.process import Process
 from kubefort_agent.vip.realtime import log
-from kubefort_agent.vip.service_rules import Rules
+from kubefort_agent.vip.services.rules import Rules
 
 USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--services FILE] [--run-dir DIR] [--state-dir DIR]
 

@@ -12,7 +12,7 @@ from kubefort.model import vip_services
 from kubefort_agent.vip import realtime
 from kubefort_agent.vip.loop import Loop
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
-from kubefort_agent.vip.services import Services
+from kubefort_agent.vip.services.loop import Services
 
 _POLL_INTERVAL_S = 0.5
 _RESTART_SERVICES_S = 5.0

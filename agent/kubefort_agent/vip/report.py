@@ -1,18 +1,23 @@
-"""Build the status document from the state of the other components."""
+"""Report what kubefort-vip does: its counters, its recent events and its status document."""
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Iterable
 
 import msgspec
-from kubefort.model.vip import VipEvent, VipFile, VipStatus
+from kubefort.model.vip import VipEvent, VipEventReason, VipFile, VipStatus
 
 from kubefort_agent.vip import codec
 from kubefort_agent.vip.connections import Connections
 from kubefort_agent.vip.drain import Drain
-from kubefort_agent.vip.eligibility import Eligibility
 from kubefort_agent.vip.group import Group
+from kubefort_agent.vip.health import Eligibility
 from kubefort_agent.vip.machine import State, StateMachine
+from kubefort_agent.vip.realtime import log, notify
+
+_REASONS: dict[State, VipEventReason] = {State.INITIALIZE: "Initialize", State.BACKUP: "Backup", State.MASTER: "Active"}
 
 
 class Counters(msgspec.Struct):
@@ -22,6 +27,26 @@ class Counters(msgspec.Struct):
     sent: int = 0
     send_errors: int = 0
     worst_late: float = 0.0
+
+
+class Events:
+    """Sends events to the log and to systemd, and keeps the last 20 in `recent`, oldest first."""
+
+    def __init__(self) -> None:
+        self.recent: deque[VipEvent] = deque(maxlen=20)
+
+    def add(self, reason: VipEventReason, message: str) -> None:
+        self.recent.append(VipEvent(time=time.time(), reason=reason, message=message))
+        log(6, message)
+        notify(f"STATUS={message}")
+
+    def add_state(self, state: State, why: str) -> bool:
+        """Record the state unless the last event already says the same, and return whether it was recorded."""
+        message = f"{state.value}: {why}"
+        if self.recent and self.recent[-1].message == message:
+            return False
+        self.add(_REASONS[state], message)
+        return True
 
 
 def document(

@@ -22,7 +22,7 @@ NOT_DOCUMENTS = {
     "kubefort_coordinator.api.auditing",  # reads one field of any operation's arguments
     # never leave the memory of kubefort-vip
     *(f"kubefort_agent.vip.{name}" for name in ("auth", "codec", "group", "health", "machine", "netlink", "report")),
-    *(f"kubefort_agent.vip.{name}" for name in ("sockets", "connections", "flow_messages", "service_election")),
+    *(f"kubefort_agent.vip.{name}" for name in ("sockets", "connections", "flow_messages", "services.election")),
     "kubefort_agent.reconcile.service_forwarding",  # defined by kube-proxy
     "kubefort.config.charts",  # defined by Helm
     # the output of journalctl and etcdutl

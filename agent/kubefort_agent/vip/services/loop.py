@@ -18,10 +18,10 @@ from kubefort.model.vip_services import Forwarding, ServicesFile, ServicesReply,
 from kubefort_agent.vip import arp, codec
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
-from kubefort_agent.vip.service_election import UNABLE, Election, Entry
-from kubefort_agent.vip.service_group import ServiceGroup
-from kubefort_agent.vip.service_responder import Responder
-from kubefort_agent.vip.service_rules import Rules, ruleset
+from kubefort_agent.vip.services.election import UNABLE, Election, Entry
+from kubefort_agent.vip.services.group import ServiceGroup
+from kubefort_agent.vip.services.responder import Responder
+from kubefort_agent.vip.services.rules import Rules, ruleset
 from kubefort_agent.vip.sockets import VrrpSockets
 from kubefort_agent.vip.status import Client, StatusServer
 

@@ -11,7 +11,7 @@ from kubefort.model.vip_services import ServicesFile
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.codec import Advertisement, CodecError
 from kubefort_agent.vip.sequence_store import SequenceStore
-from kubefort_agent.vip.service_wire import Peer
+from kubefort_agent.vip.services.wire import Peer
 from kubefort_agent.vip.sockets import Packet, VrrpSockets
 
 _PRIORITY = 100

@@ -14,9 +14,9 @@ from kubefort.model.vip import VipAuth, VipKey
 from kubefort.model.vip_services import ServicesFile, SharedAddress
 from kubefort_agent.vip.auth import trailer
 from kubefort_agent.vip.codec import Advertisement, CodecError, encode, pack
-from kubefort_agent.vip.service_election import Election
-from kubefort_agent.vip.service_group import ServiceGroup
-from kubefort_agent.vip.service_wire import HOLDS, Peer, identifier
+from kubefort_agent.vip.services.election import Election
+from kubefort_agent.vip.services.group import ServiceGroup
+from kubefort_agent.vip.services.wire import HOLDS, Peer, identifier
 from kubefort_agent.vip.sockets import Packet
 
 NODES = A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"

@@ -14,7 +14,7 @@ import msgspec
 from kubefort.model.vip_services import ServicesFile, SharedAddress
 
 from kubefort_agent.vip.codec import pack
-from kubefort_agent.vip.service_wire import HOLDS, RANK, Peer, identifier
+from kubefort_agent.vip.services.wire import HOLDS, RANK, Peer, identifier
 
 # The candidates have the ranks 0 to 2.
 UNSURE = 3

@@ -1,0 +1,1 @@
+"""Hold the addresses of Services of type LoadBalancer."""
