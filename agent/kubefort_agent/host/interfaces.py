@@ -1,7 +1,7 @@
 """Find the networks of the host and the interfaces that reach them. Bonds and VLANs are ordinary interfaces.
 
 This reads /proc, where a route with a gateway can be skipped without decoding it: with 5,000 routes, `subnets` takes
-PROCMS ms, and pyroute2 400 ms.
+10 ms, and pyroute2 400 ms.
 """
 
 from __future__ import annotations
