@@ -67,10 +67,10 @@ def interface_events(indexes: Iterable[int]) -> list[Instruction]:
     """
     # Netlink uses host byte order, but BPF always loads big-endian values.
     new_address = int.from_bytes(struct.pack("=H", 20), "big")
-    program = [(_LOAD_HALF, 0, 0, 4), (_EQUAL, 0, 1, new_address), (_RETURN, 0, 0, 0), (_LOAD_WORD, 0, 0, 20)]
+    instructions = [(_LOAD_HALF, 0, 0, 4), (_EQUAL, 0, 1, new_address), (_RETURN, 0, 0, 0), (_LOAD_WORD, 0, 0, 20)]
     for index in indexes:
-        program += [(_EQUAL, 0, 1, socket.htonl(index)), (_RETURN, 0, 0, _ACCEPT)]
-    return [*program, (_RETURN, 0, 0, 0)]
+        instructions += [(_EQUAL, 0, 1, socket.htonl(index)), (_RETURN, 0, 0, _ACCEPT)]
+    return [*instructions, (_RETURN, 0, 0, 0)]
 
 
 def neighbours(size: int, low: int, high: int) -> list[Instruction]:
