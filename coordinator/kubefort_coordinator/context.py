@@ -116,13 +116,15 @@ class Coordinator:
         chosen = [self.records.require_host(name) for name in hosts] or self.hosts.control_planes()
         servers = [f"https://{host_port(host.address)}" for host in chosen]
         tls = self.credentials.client_tls("kubernetes", "system:masters")
-        return KubernetesClient(servers, *tls, connections=self._api_connections)
+        return KubernetesClient(servers, *tls, connections=self._api_connections, before=self.records.store.durable)
 
     def etcd(self, *hosts: HostRecord) -> EtcdClient:
         """Return a client for the external etcd if there is one, else for the members on `hosts` (default: all)."""
         endpoints = [f"https://{host_port(host.address, 2379)}" for host in hosts or self.hosts.control_planes("etcd")]
         external = self.records.require_cluster().cluster.external_etcd
-        return EtcdClient(external or endpoints, *self.credentials.client_tls("etcd"))
+        return EtcdClient(
+            external or endpoints, *self.credentials.client_tls("etcd"), before=self.records.store.durable
+        )
 
     @property
     def fleet_address(self) -> str:

@@ -150,7 +150,10 @@ class Inspector(Protocol):
 
 
 class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]
-    """Rejects the calls that ACCESS does not allow, and sets CALLER for the others."""
+    """Rejects the calls that ACCESS does not allow, and sets CALLER for the others.
+
+    It holds back each response and error until the state that it may reflect is durable.
+    """
 
     def __init__(self, records: Records, auditor: Inspector) -> None:
         self._records = records
@@ -192,7 +195,9 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             begin = time.monotonic()
             try:
                 with self._track(method, context) as live:
-                    return await live.run(lambda: inner(request, context))
+                    answer = await live.run(lambda: inner(request, context))
+                await self._records.store.durable()
+                return answer
             except KubefortError as error:
                 await self._abort(method, context, error)
             finally:
@@ -207,8 +212,10 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
                 with self._track(method, context) as live:
                     async with contextlib.aclosing(live.stream(inner(request, context))) as answers:
                         async for answer in answers:
+                            await self._records.store.durable()
                             check_key(CALLER.get(), self._records)  # it may have been revoked just now
                             yield answer
+                await self._records.store.durable()
             except KubefortError as error:
                 await self._abort(method, context, error)
 
@@ -236,6 +243,10 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         return grpc.unary_unary_rpc_method_handler(self._unary(method, handler.unary_unary), **serializers)
 
     async def _abort(self, method: str, context: Any, error: KubefortError) -> None:
+        try:
+            await self._records.store.durable()
+        except Unavailable as lost:
+            error = lost
         code, details = status_of(error)
         self.counts.errors[method, code.name] += 1
         await context.abort(code, details)

@@ -55,6 +55,7 @@ async def upload(coordinator: Coordinator) -> None:
     records, remote = coordinator.records.snapshots(), await stored(coordinator)
     safe = (record for record in records if record.verified and record.name in remote)
     for name in sorted(snapshots.expired(coordinator, remote, safe) - {record.name for record in records}):
+        await coordinator.records.store.durable()
         await store.remove(remote[name].name)
     if conflicts:
         raise Refused(
@@ -67,6 +68,7 @@ async def delete(coordinator: Coordinator, name: str) -> bool:
     """Delete a snapshot from the store, and return whether it was there. Raises KubefortError if the store fails."""
     found = (await stored(coordinator)).get(name)
     if found is not None:
+        await coordinator.records.store.durable()
         await bucket(coordinator).remove(found.name)
     return found is not None
 

@@ -47,7 +47,8 @@ class FullEtcd:
         try:
             async with EtcdClient(*replica.access()) as etcd:
                 if await etcd.full_members():
-                    replica.leave_note(await within(steps.DefragmentEtcd.deadline, _free_space(etcd)))
+                    note = await within(steps.DefragmentEtcd.deadline, _free_space(etcd))
+                    await replica.in_thread(lambda: replica.leave_note(note))
         except TimeoutError as error:
             raise Unavailable("etcd is full, and defragmenting it timed out") from error
         finally:

@@ -124,10 +124,10 @@ class LeaderElection:
 
     async def _participate(self, replica: Replica) -> bool:
         """Follow the leader, and lead for at most one term. Return whether the state was handed over to this host."""
-        with contextlib.closing(replica):
+        try:
             while replica.wanted:
                 try:
-                    if replica.step():
+                    if await replica.in_thread(replica.step):
                         return True
                 except Unavailable:
                     await self._full_etcd.repair_if_due(replica)
@@ -138,6 +138,8 @@ class LeaderElection:
                     await self._lead(replica)
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)
+        finally:
+            await replica.in_thread(replica.close)
         return False
 
     async def _lead(self, replica: Replica) -> None:
@@ -146,9 +148,15 @@ class LeaderElection:
             with coordinator.records.transaction():
                 coordinator.records.put_settings(Settings(address))
                 coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} is now the leader")
-            await self._serve(coordinator, replica)
+            await replica.store.durable()
+            try:
+                await self._serve(coordinator, replica)
+            finally:
+                coordinator.events.flush()
+                with contextlib.suppress(Unavailable):
+                    await replica.store.durable()
             if coordinator.moves.is_set():
-                replica.store.hand_over(address)
+                await replica.store.hand_over(address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Serve until the state must migrate to the other store, or until the replica loses the lease."""
@@ -187,7 +195,7 @@ async def _report_notes(coordinator: Coordinator, replica: Replica) -> None:
     """Record the events of a repair that ran without a leader. Its note can arrive just after the election."""
     for pause in (0.0, COMPETING_LEADER_S):
         await asyncio.sleep(pause)
-        if note := replica.take_note():
+        if note := await replica.in_thread(replica.take_note):
             coordinator.events.record("", "EtcdNoSpace", note, warning=True)
             coordinator.events.record("", "EtcdSpaceFreed", SPACE_FREED)
     await asyncio.Event().wait()

@@ -1,6 +1,7 @@
 """One of several coordinators. It replicates the state from etcd, and campaigns if there is no leader.
 
-All calls block. Key files are replicated as part of the state; the host's agent downloads bundles and snapshots.
+Calls block, so the event loop makes them with `in_thread`. Key files are replicated as part of the state; the host's
+agent downloads bundles and snapshots.
 """
 
 from __future__ import annotations
@@ -45,12 +46,13 @@ class Replica:
         self.store = EtcdStore(
             directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
         )
+        self.in_thread = self._keys.in_thread
         self._files_index = 0
         self._replicated: object = None
 
     @property
     def is_leader(self) -> bool:
-        return self.store.leadership is not None and self.store.leadership.is_held
+        return self.store.is_leader
 
     @property
     def wanted(self) -> bool:

@@ -359,6 +359,7 @@ class Runner:
     async def _once(self, phase: Phase, end: float) -> Outcome:
         try:
             async with self._exclusive_lock if phase.exclusive else contextlib.nullcontext():
+                await self._records.store.durable()  # the journal comes first
                 return await within(max(1.0, end - self._coordinator.monotonic()), phase.run(self._coordinator))
         except Unavailable as error:
             return Wait(error.message, 0.5)

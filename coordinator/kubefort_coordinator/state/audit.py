@@ -54,14 +54,14 @@ class AuditLog:
         self._timer: asyncio.TimerHandle | None = None
 
     def record(self, entry: AuditEntry) -> AuditEntry:
-        """Store a change durably, and return it with its ID. An entry with the same ID is replaced."""
+        """Store a change, and return it with its ID. An entry with the same ID is replaced."""
         entry = replace(entry, id=entry.id or _new_id())
         self._put(f"changes/{entry.user}", entry.id, entry)
         _to_journal(entry)
         return entry
 
     def record_credential(self, entry: AuditEntry, subject: str) -> None:
-        """Store durably that a caller received the credential `subject`. Repeats within a batch are only counted.
+        """Store that a caller received the credential `subject`. Repeats within a batch are only counted.
 
         Each address has its own entry, so that the owner of a stolen key does not overwrite the thief's.
         """
@@ -97,10 +97,7 @@ class AuditLog:
             with self._store.transaction() if counted else contextlib.nullcontext():
                 for bucket, key, entry in counted:
                     self._put(bucket, key, _merged(self._get(bucket, key), entry))
-            for path in sorted(self._spool.glob("*.json")):
-                with contextlib.suppress(InvalidInput):
-                    self.record(decode(path.read_bytes(), AuditEntry, path.name))
-                files.remove(path)
+            self._collect_spool()
         except (KubefortError, OSError) as error:
             LOG.error("failed to store audit entries", error=str(error))
 
@@ -122,6 +119,19 @@ class AuditLog:
                 found = heapq.nlargest(limit, found, key=_position)
             await asyncio.sleep(0)
         return heapq.nlargest(limit, found, key=_position)
+
+    def _collect_spool(self) -> None:
+        """Store the newest entry of each local command. Its files stay until a call finds the entry durable."""
+        paths, newest = sorted(self._spool.glob("*.json")), dict[str, AuditEntry]()
+        for path in paths:
+            with contextlib.suppress(InvalidInput):
+                entry = decode(path.read_bytes(), AuditEntry, path.name)
+                newest[entry.id] = entry
+        for entry in newest.values():
+            if self._get(f"changes/{entry.user}", entry.id) != entry:
+                self.record(entry)
+        for path in paths if self._store.is_durable else ():
+            files.remove(path)
 
     def _add_to_batch(self, bucket: str, key: str, entry: AuditEntry) -> None:
         entries = self._batch.setdefault(bucket, {})

@@ -21,7 +21,7 @@ LOG = log.get("coordinator")
 BATCH_S = 0.1
 """Seconds for which events from agents are buffered, so that a burst takes one transaction."""
 MAX_BATCH_BYTES = 128 << 10
-"""A larger batch is stored at once, because a write blocks the event loop."""
+"""A larger batch is stored at once, because a write to the local file blocks the event loop."""
 MAX_MESSAGE = 4000
 MAX_AGE_S, MAX_AHEAD_S = 30 * 86400.0, 60.0
 """An agent's event with a time outside these limits gets the time of its arrival."""

@@ -77,18 +77,29 @@ class MemberStatus:
     db_in_use: int = 0
 
 
+async def _nothing() -> None:
+    pass
+
+
 class EtcdClient:
     """A client for the first of `endpoints` ("https://host:2379") that responds. Use as an async context manager.
 
     Every call is safe to retry. It raises Unavailable if no member responds or there is no quorum, and KubefortError if
     etcd rejects the request. `timeout` is in seconds per endpoint. The certificates and the key are PEM.
+    `before` is awaited before each request that can change etcd.
     """
 
     def __init__(
-        self, endpoints: Sequence[str], ca: bytes, certificate: bytes, key: bytes, timeout: float = 5.0
+        self,
+        endpoints: Sequence[str],
+        ca: bytes,
+        certificate: bytes,
+        key: bytes,
+        timeout: float = 5.0,
+        before: Callable[[], Awaitable[None]] = _nothing,
     ) -> None:
         self.endpoints = tuple(endpoints)
-        self.timeout = timeout
+        self.timeout, self._before = timeout, before
         self._credentials = grpc.ssl_channel_credentials(ca, key, certificate)
         self._channels: dict[str, grpc.aio.Channel] = {}
 
@@ -199,6 +210,7 @@ class EtcdClient:
 
     async def defragment(self, endpoint: str, timeout: float) -> None:
         """Defragment one member's database. The member serves no requests meanwhile."""
+        await self._before()
         try:
             await _maintenance(self._channel(endpoint)).Defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
         except grpc.aio.AioRpcError as error:
@@ -215,6 +227,7 @@ class EtcdClient:
     async def move_leader(self, endpoint: str, target_id: int) -> None:
         """Transfer leadership from the member at `endpoint` to a voting member. Does nothing if it is not leader."""
         request = rpc_pb2.MoveLeaderRequest(targetID=target_id)
+        await self._before()
         try:
             await _maintenance(self._channel(endpoint)).MoveLeader(request, timeout=self.timeout)
         except grpc.aio.AioRpcError as error:
@@ -262,6 +275,7 @@ class EtcdClient:
         return self._channels[endpoint]
 
     async def _call_any(self, call: Callable[[Any], Awaitable[T]]) -> T:
+        await self._before()
         failure: KubefortError = Unavailable("no etcd endpoint is known")
         for endpoint in self.endpoints:
             try:

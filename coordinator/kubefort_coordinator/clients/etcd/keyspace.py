@@ -1,8 +1,10 @@
-"""Conditional writes and leases under one etcd key prefix. Calls block, because the store is synchronous."""
+"""Conditional writes and leases under one etcd key prefix. Calls block, so the event loop uses `in_thread`."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 import grpc
@@ -33,6 +35,11 @@ class Keyspace:
         self._endpoints: Sequence[str] = ()
         self._index = 0
         self.serializable = False
+        self._thread = ThreadPoolExecutor(1, "etcd")
+
+    async def in_thread(self, work: Callable[[], T]) -> T:
+        """Run work that uses these keys, after all earlier work. It is finished even if the caller is cancelled."""
+        return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
 
     def get(self, name: str) -> bytes:
         """Return a key's value, or b"" if the key is absent. A `serializable` read needs no quorum, but may lag."""

@@ -10,7 +10,7 @@ import asyncio
 import builtins
 import contextlib
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import TypeVar
 from urllib.parse import quote, urlencode
 
@@ -55,6 +55,7 @@ class KubernetesClient:
     Every method raises Unavailable if no server gives a valid response, and ApiError if one rejects the request.
     `timeout` is in seconds per request and server. The certificates and the key are PEM. Clients that share
     `connections` start with the server that last responded to any of them, so that a dead one delays only one request.
+    `before` is awaited before each request other than a GET.
     """
 
     def __init__(
@@ -65,11 +66,12 @@ class KubernetesClient:
         key_pem: bytes,
         timeout: float = 10.0,
         connections: http.Connections | None = None,
+        before: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
-        self._connections = connections or http.Connections()
+        self._connections, self._before = connections or http.Connections(), before
         self._kinds = dict(KNOWN)
 
     @property
@@ -98,6 +100,8 @@ class KubernetesClient:
         accept: str = "application/json",
     ) -> T:
         """Return the result of `read` for the first response for which it does not raise Unavailable."""
+        if self._before and method != "GET":
+            await self._before()
         failure = Unavailable("no API server is known")
         for index in self._order():
             server = self.servers[index]

@@ -204,6 +204,7 @@ async def _upgrade(
     try:
         with _session(coordinator, api, addon.timeout_seconds) as session:
             session.load(chart, list(content.texts(coordinator, addon)))
+            await coordinator.records.store.durable()
             await session.upgrade(
                 record.name, record.namespace, addon.timeout_seconds, _description(coordinator, addon)
             )
@@ -361,6 +362,7 @@ async def uninstall(
     manifest = "".join(dict.fromkeys(f"---\n{text}\n" for text, _ in listed if text not in kept))
     async with releases.uninstalling(api, history[-1], manifest):
         with _session(coordinator, api, 2 * record.timeout_seconds) as session:
+            await coordinator.records.store.durable()
             await session.uninstall(record.name, record.namespace, record.timeout_seconds, hooks=hooks)
 
 

@@ -7,7 +7,20 @@ from typing import Protocol
 
 
 class Store(Protocol):
-    """Documents (bytes) by kind and name, and a bounded log of events. Every write is durable when it returns."""
+    """Documents (bytes) by kind and name, and a bounded log of events.
+
+    A write is visible at once, and becomes durable in order with the others. Nothing that depends on it may leave the
+    process before `durable` returns. Responses, phases and the clients of `Coordinator` wait for that by themselves.
+    """
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether all writes are durable."""
+        ...
+
+    async def durable(self) -> None:
+        """Wait until all earlier writes are durable. Raises Unavailable if they may never be."""
+        ...
 
     def transaction(self) -> AbstractContextManager[None]:
         """Commit all enclosed writes or none. Transactions nest, and only the outermost one commits."""

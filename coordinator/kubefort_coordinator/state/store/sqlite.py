@@ -57,7 +57,7 @@ def copy_database(path: Path) -> bytes:
 
 
 class SqliteStore:
-    """A `Store` in a SQLite file. Use it from one thread only. A write blocks for a few milliseconds.
+    """A `Store` in a SQLite file. Use it from one thread at a time. A write takes milliseconds, and is then durable.
 
     Opening a store with a newer schema version raises Refused, and leaves the file as it is.
     """
@@ -65,7 +65,7 @@ class SqliteStore:
     def __init__(self, path: Path) -> None:
         files.make_directory(path.parent, 0o700)
         try:
-            self._database = sqlite3.connect(path, isolation_level=None, timeout=10.0)
+            self._database = sqlite3.connect(path, isolation_level=None, timeout=10.0, check_same_thread=False)
             if self._database.execute("SELECT 1 FROM sqlite_master WHERE name='documents'").fetchone():
                 require_supported(self)
             self._database.execute("PRAGMA journal_mode=WAL")
@@ -83,6 +83,13 @@ class SqliteStore:
         path.chmod(0o600)
         files.sync_directory(path.parent)
         self._depth = 0
+
+    @property
+    def is_durable(self) -> bool:
+        return True
+
+    async def durable(self) -> None:
+        pass
 
     def _execute(self, statement: str, values: tuple[object, ...] = ()) -> sqlite3.Cursor:
         try:

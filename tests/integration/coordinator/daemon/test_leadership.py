@@ -7,6 +7,7 @@ import contextlib
 import os
 import platform
 import shutil
+import signal
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ import grpc
 import kubefort
 import msgspec
 import pytest
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Unavailable
 from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
 from kubefort.model import document, reasons
 from kubefort.model.coordinators import Coordinators
@@ -273,6 +274,40 @@ async def test_restore_returns_to_etcd_without_old_state_or_revoked_keys(cluster
         with pytest.raises(KubefortError):
             stale.step()
         assert not stale.is_leader
+
+
+async def test_nothing_leaves_the_coordinator_before_etcd_has_it(cluster: Replicated) -> None:
+    coordinator, host = cluster.world.coordinator, cluster.world.host_named("w-1")
+    records, process = coordinator.records, cluster.members.processes[0]
+    os.kill(process.pid, signal.SIGSTOP)
+    try:  # this test runs in the coordinator's event loop, so it continues only if that loop does
+        coordinator.publisher.update_host("w-1", restarts={"kubelet": "now"})
+        generation = coordinator.publisher.spec("w-1").generation
+        request = asyncio.create_task(cluster.running.start("etcd-snapshot", SnapshotArguments("good")))
+        await cluster.wait(lambda _: "etcd-snapshot" in [each.state.kind for each in records.operations()])
+        await asyncio.wait({request}, timeout=1.0)
+        phases = records.operations()[-1].state.phases
+        assert (request.done(), [each for each in phases if each.status == "done"]) == (False, [])
+        assert host.specs[-1].generation < generation
+    finally:
+        os.kill(process.pid, signal.SIGCONT)
+    assert (await cluster.running.end((await request).id)).error == ""
+    await cluster.wait(lambda _: host.specs[-1].generation >= generation)
+
+    # Another coordinator takes the lease unnoticed. The clients fail before they connect.
+    kubernetes, members = Coordinator.kubernetes(coordinator), Coordinator.etcd(coordinator)
+    leader = f"{PREFIX}{records.require_cluster().store_epoch}/{election.LEADER}"
+    async with cluster.members.client(0) as etcd:
+        await etcd.put(leader, b"another one")
+        with contextlib.suppress(Unavailable):  # an earlier write may have noticed
+            coordinator.publisher.update_host("w-1", restarts={"kubelet": "lost"})
+        for action in (kubernetes.delete_node("w-1"), members.remove(1)):
+            with pytest.raises(Unavailable, match="no longer the leader"):
+                await action
+        await etcd.delete_prefix(leader)
+    successor = await cluster.wait(lambda each: each is not coordinator)
+    assert successor.records.require_host("w-1").restarts == {"kubelet": "now"}
+    assert host.specs[-1].generation <= successor.publisher.spec("w-1").generation
 
 
 async def test_full_etcd_is_repaired_without_a_leader(cluster: Replicated) -> None:
