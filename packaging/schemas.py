@@ -41,7 +41,7 @@ from kubefort_coordinator.cluster.backup_coverage import Receipt
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
 from kubefort_coordinator.state import records
 from kubefort_coordinator.state.records.addons import AddonRecord
-from kubefort_coordinator.state.records.routes import RoutesRecord
+from kubefort_coordinator.state.records.documents import RoutesRecord
 from kubefort_coordinator.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.state.store.etcd import Change, Head
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.v1.fleet_pb2 import FetchArtifactResponse
 
-from kubefort_coordinator.artifacts import throttle
 from kubefort_coordinator.artifacts.bundles import CHUNK
+from kubefort_coordinator.artifacts.downloads import RateLimiter, rate_limit
 from kubefort_coordinator.context import Coordinator
 
 KEEPALIVE_S = 25.0
@@ -19,14 +19,14 @@ KEEPALIVE_S = 25.0
 
 
 async def send(
-    coordinator: Coordinator, host: str, path: Path, offset: int, limiter: throttle.RateLimiter
+    coordinator: Coordinator, host: str, path: Path, offset: int, limiter: RateLimiter
 ) -> AsyncGenerator[FetchArtifactResponse, None]:
     """Yield the file from `offset` on.
 
     Each wait begins with an empty chunk. The interceptors keep the last message, which must not be a full one then.
     """
     queue, budget = coordinator.downloads, coordinator.budgets[host].downloads
-    rate = throttle.limit(coordinator.records)
+    rate = rate_limit(coordinator.records)
     urgent = coordinator.records.require_host(host).role == CONTROL_PLANE  # only these restore snapshots, too
     with await asyncio.to_thread(path.open, "rb", 0) as file, queue.download(host, urgent=urgent) as download:
         end = os.fstat(file.fileno()).st_size

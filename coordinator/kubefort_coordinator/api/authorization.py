@@ -7,8 +7,9 @@ import contextvars
 import functools
 import time
 import urllib.parse
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import grpc
@@ -22,7 +23,6 @@ from kubefort.system import log
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.api.live_calls import Call, LiveCalls
 from kubefort_coordinator.state.records import Records
-from kubefort_coordinator.util.rpc_counts import RpcCounts
 from kubefort_coordinator.util.sampled_log import SampledLog
 
 LOG = log.get("access")
@@ -147,6 +147,25 @@ class Inspector(Protocol):
     def rejected(self, method: str, certificate: str, address: str) -> None: ...
 
     def wrap(self, method: str, handler: Any) -> Any: ...
+
+
+@dataclass
+class RpcCounts:
+    """Totals for the metrics endpoint, by the full name of a method that the server implements.
+
+    Attributes:
+        errors: By method and name of the gRPC status code.
+        timed: The finished calls that have a single response. `seconds` is the time that they took.
+    """
+
+    started: Counter[str] = field(default_factory=Counter)
+    errors: Counter[tuple[str, str]] = field(default_factory=Counter)
+    timed: Counter[str] = field(default_factory=Counter)
+    seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+    def finished(self, method: str, seconds: float) -> None:
+        self.timed[method] += 1
+        self.seconds[method] += seconds
 
 
 class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unused-ignore]

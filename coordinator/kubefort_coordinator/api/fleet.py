@@ -29,7 +29,7 @@ from kubefort_coordinator.api import artifact_stream, contested, desired_state, 
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.api.generations import ObservedGenerations
 from kubefort_coordinator.api.host_limits import limited
-from kubefort_coordinator.artifacts import throttle
+from kubefort_coordinator.artifacts.downloads import RateLimiter
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
@@ -55,7 +55,7 @@ class Fleet(FleetServiceServicer):
         self._generations = ObservedGenerations(coordinator)
         self._streams = contested.Streams(coordinator, self._accept_status)
         self._refusal_reported: set[str] = set()
-        self._limiters: dict[str, throttle.RateLimiter] = {}
+        self._limiters: dict[str, RateLimiter] = {}
 
     async def Connect(
         self, request_iterator: AsyncIterator[wire.ConnectRequest], context: Any
@@ -253,7 +253,7 @@ class Fleet(FleetServiceServicer):
         self, request: wire.FetchArtifactRequest, context: Any
     ) -> AsyncIterator[wire.FetchArtifactResponse]:
         host = CALLER.get().name
-        limiter = self._limiters.setdefault(host, throttle.RateLimiter())
+        limiter = self._limiters.setdefault(host, RateLimiter())
         async with (
             self._file(request.sha256) as path,
             contextlib.aclosing(artifact_stream.send(self._coordinator, host, path, request.offset, limiter)) as chunks,

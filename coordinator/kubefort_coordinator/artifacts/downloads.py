@@ -7,6 +7,8 @@
 Each worker gets a time slice, which ends whatever the worker does, so one that reads slowly or not at all costs the
 others no more than one that reads fast. Control-plane hosts go first, and keep their slots as long as they read.
 A host has one time slice, and one chunk in memory, at a time.
+
+An operation can also limit each host's rate, so that an upgrade does not starve workloads of network or disk bandwidth.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+
+from kubefort_coordinator.state.records import Records
 
 SLOTS = 16
 """Hosts that are sent to at once. They fill the link unless each takes less than a sixteenth of it."""
@@ -150,3 +154,22 @@ class DownloadQueue:
     def _stall(self, host: _Host) -> None:
         self._overdue.remove(host)
         self._admit()
+
+
+def rate_limit(records: Records) -> int:
+    """Return the per-host limit that the running operations request, in bytes per second, or 0 for no limit."""
+    limits = (each.arguments.get("bandwidth") for each in records.operations() if each.state.status == "running")
+    return min((each for each in limits if isinstance(each, int) and each > 0), default=0)
+
+
+class RateLimiter:
+    """Rate limiter shared by all concurrent downloads of one host. Idle time earns no burst."""
+
+    def __init__(self) -> None:
+        self._free = 0.0
+
+    def delay(self, size: int, rate: int, now: float) -> float:
+        """Return the seconds to wait before sending `size` bytes at `rate` bytes per second. `now` is monotonic."""
+        begin = max(self._free, now)
+        self._free = begin + size / rate
+        return begin - now

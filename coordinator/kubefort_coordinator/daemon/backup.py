@@ -26,7 +26,7 @@ from kubefort_coordinator.cluster import backup_coverage
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.audit import SPOOL
 from kubefort_coordinator.state.records import Records, Settings
-from kubefort_coordinator.state.records.routes import RoutesRecord
+from kubefort_coordinator.state.records.documents import RoutesRecord
 from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.util import encryption
 

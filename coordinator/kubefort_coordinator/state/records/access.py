@@ -20,6 +20,7 @@ from kubefort_coordinator.state.records.documents import (
     HostRecord,
     OperationRecord,
     OperatorRecord,
+    RoutesRecord,
     ServicesRecord,
     Settings,
     SnapshotRecord,
@@ -27,7 +28,6 @@ from kubefort_coordinator.state.records.documents import (
 )
 from kubefort_coordinator.state.records.host_index import HostIndex, identifiers
 from kubefort_coordinator.state.records.operations import Operations
-from kubefort_coordinator.state.records.routes import RoutesRecord
 from kubefort_coordinator.state.records.specs import Specs
 from kubefort_coordinator.state.store import Store
 

@@ -34,6 +34,13 @@ class Settings(Document, frozen=True):
     address: str
 
 
+class RoutesRecord(Document, frozen=True):
+    """The version of the route table, and its version when the coordinator was last restored from a backup."""
+
+    version: int = 0
+    restored_version: int = 0
+
+
 class FleetCARecord(Document, frozen=True):
     """The version of the fleet CA that signs the server certificate, and the progress of a rotation.
 

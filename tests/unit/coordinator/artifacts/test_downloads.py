@@ -6,11 +6,25 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pytest
-from kubefort_coordinator.artifacts.downloads import OVERDUE, SLOTS, STALLED_S, TURN_S, Download, DownloadQueue
+from kubefort.model.operation import OperationState, OperationStatus, UpgradeArguments
+from kubefort_coordinator.artifacts.downloads import (
+    OVERDUE,
+    SLOTS,
+    STALLED_S,
+    TURN_S,
+    Download,
+    DownloadQueue,
+    RateLimiter,
+    rate_limit,
+)
+from kubefort_coordinator.state.records import OperationRecord, Records
+from kubefort_coordinator.state.store.sqlite import SqliteStore
 
 
 class Scene:
@@ -131,3 +145,17 @@ async def test_download_that_missed_its_slice_does_not_wait_for_it(scene: Scene)
     scene.wait(2 * TURN_S)
     await asyncio.wait_for(late.wait(3600), 60)
     assert scene.queue.request(late)
+
+
+def test_downloads_share_the_rate_and_idle_time_earns_no_burst() -> None:
+    limiter = RateLimiter()
+    assert [limiter.delay(500, 1000, now) for now in (10.0, 10.0, 10.5, 100.0, 100.0)] == [0.0, 0.5, 0.5, 0.0, 0.5]
+
+
+@pytest.mark.parametrize(("status", "found"), [("running", 5000), ("succeeded", 0), ("aborted", 0)])
+def test_limit_applies_only_while_the_upgrade_runs(tmp_path: Path, status: OperationStatus, found: int) -> None:
+    records = Records(SqliteStore(tmp_path / "db"))
+    arguments = msgspec.to_builtins(UpgradeArguments("v1.36.2", hosts=(), bandwidth=5000))
+    records.put_operation(OperationRecord(OperationState("upgrade-1", "upgrade", "", status, ()), arguments))
+    assert rate_limit(records) == found
+    records.store.close()

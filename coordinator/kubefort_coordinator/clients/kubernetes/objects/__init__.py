@@ -12,11 +12,9 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import Artifact, Node
 from kubefort.model.versions import parse, rules
 
-from kubefort_coordinator.clients.kubernetes.objects.cluster_info import cluster_info
-from kubefort_coordinator.clients.kubernetes.objects.configuration import kubeadm_config
+from kubefort_coordinator.clients.kubernetes.objects.configuration import cluster_info, kubeadm_config, kubelet_config
 from kubefort_coordinator.clients.kubernetes.objects.coredns import coredns
 from kubefort_coordinator.clients.kubernetes.objects.kube_proxy import kube_proxy
-from kubefort_coordinator.clients.kubernetes.objects.kubelet import kubelet_config
 from kubefort_coordinator.clients.kubernetes.objects.rbac import rbac
 
 

@@ -1,13 +1,20 @@
-"""The kubeadm-config ConfigMap, which `kubeadm join`, `kubeadm upgrade` and `kubeadm token create` read."""
+"""The ConfigMaps that `kubeadm join`, `kubeadm upgrade` and `kubeadm token create` read.
+
+kubeadm-config   the cluster's settings
+kubelet-config   what `kubeadm join` writes to /var/lib/kubelet/config.yaml
+cluster-info     the endpoint and the CA; the bootstrap signer adds a signature (jws-kubeconfig-ID) for each token
+"""
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import API_PORT
 from kubefort.kubeadm.flags import HOST_ADDRESS
+from kubefort.kubeadm.kubelet import configuration
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster, arguments
 from kubefort.model.document import Object
@@ -18,12 +25,14 @@ from kubefort.system.paths import ETCD_DATA, PKI
 from kubefort_coordinator.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,
     NODES,
+    PUBLIC,
     SYSTEM,
     config_map,
     group,
     image,
     readable_config_map,
     to_yaml,
+    user,
 )
 
 _V1BETA2 = "kubeadm.k8s.io/v1beta2"
@@ -122,3 +131,51 @@ def _cluster_status(rules: Rules, control_planes: Sequence[Node]) -> Object:
             node.name: {"advertiseAddress": node.address, "bindPort": API_PORT} for node in control_planes
         },
     }
+
+
+def kubelet_config(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> list[Object]:
+    """Return the kubelet-config ConfigMap (named after the minor version up to 1.23) and its RBAC objects."""
+    document = kubelet_configuration(cluster, rules, cgroup_driver, cgroup_version)
+    name = rules.kubelet_config_map
+    readers = [group(NODES), group(BOOTSTRAPPERS)]
+    return [
+        config_map(name, SYSTEM, {"kubelet": to_yaml(document)}),
+        *readable_config_map(f"kubeadm:{name}", name, readers, SYSTEM),
+    ]
+
+
+def kubelet_configuration(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> Object:
+    """Return the KubeletConfiguration for this cgroup driver ("systemd" or "cgroupfs") and version (1 or 2)."""
+    document: Object = {"cgroupDriver": cgroup_driver}
+    if cluster.kubelet_serving_certificates == "verified" and not cluster.kubelet.get("tlsCertFile"):
+        document["serverTLSBootstrap"] = True  # a node without an agent gets its certificate through the CSR API
+    if rules.fail_cgroup_v1 and cgroup_version == 1:
+        document["failCgroupV1"] = False
+    return configuration(cluster, document)
+
+
+def cluster_info(cluster: Cluster, ca_pem: bytes) -> list[Object]:
+    """Return the cluster-info ConfigMap and the RBAC objects that allow anonymous reads of it."""
+    kubeconfig: Object = {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [
+            {
+                "name": "",
+                "cluster": {
+                    "certificate-authority-data": base64.b64encode(ca_pem).decode(),
+                    "server": f"https://{cluster.endpoint}",
+                },
+            }
+        ],
+        "contexts": None,
+        "current-context": "",
+        "preferences": {},
+        "users": None,
+    }
+    return [
+        config_map("cluster-info", PUBLIC, {"kubeconfig": to_yaml(kubeconfig)}),
+        *readable_config_map(
+            "kubeadm:bootstrap-signer-clusterinfo", "cluster-info", [user("system:anonymous")], PUBLIC
+        ),
+    ]
