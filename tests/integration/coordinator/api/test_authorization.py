@@ -193,6 +193,7 @@ async def test_agent_can_act_only_for_its_own_host(running: Running) -> None:
         assert Identity("", renewed.certificate, "").common_name == "w-1"
         stream = stub.Connect()
         await stream.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
+        assert (await stream.read()).routes
         assert b'"name":"w-1"' in (await stream.read()).spec
         await stream.write(fleet_pb2.ConnectRequest(event=document.encode(Event(1.0, "cp-1", "Forged", "by w-1"))))
         records = running.world.coordinator.records

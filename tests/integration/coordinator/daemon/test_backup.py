@@ -141,5 +141,6 @@ async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_new
         await call.write(hello_with_undecodable_spec(term=0, generation=500))
         await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["spec"])
         await running.start("force-sync", ForceSyncArguments("w-1"))
+        assert (await call.read()).routes
         first = document.decode((await call.read()).spec, NodeSpec, "spec")
     assert first.generation == 501
