@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import yaml
-from kfctl.actions.adopt_config import KubeadmState
-from kfctl.actions.adopt_nodes import ADDONS, node_settings
+from kfctl.actions.adopt_config import ADDONS, KubeadmState, node_settings
 from kubefort.config import config_fields
 from kubefort.kubeadm.certificates import CA_FILES
 from kubefort.model.spec import NodeSpec

@@ -18,7 +18,6 @@ from kubefort_agent.resources.image import Image
 from kubefort_agent.resources.kubeconfig import Kubeconfig
 from kubefort_agent.resources.kubectl import KubectlConfig
 from kubefort_agent.resources.kubelet_files import KubeletFiles
-from kubefort_agent.resources.kubelet_unit import KubeletUnit
 from kubefort_agent.resources.link import Link
 from kubefort_agent.resources.live_file import LiveFile
 from kubefort_agent.resources.masquerade import Masquerade
@@ -34,7 +33,7 @@ from kubefort_agent.resources.static_pod import StaticPod
 from kubefort_agent.resources.stop_barrier import StopBarrier
 from kubefort_agent.resources.swap import NoSwap
 from kubefort_agent.resources.sysctl import Sysctl
-from kubefort_agent.resources.unit import Unit
+from kubefort_agent.resources.unit import KubeletUnit, Unit
 
 __all__ = [
     "Binary",

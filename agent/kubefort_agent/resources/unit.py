@@ -10,7 +10,7 @@ from pathlib import Path
 from kubefort.errors import KubefortError
 from kubefort.system import files
 
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, staticpods
 from kubefort_agent.host.systemd import UNITS, change_token, watched_paths
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before, difference
@@ -120,3 +120,12 @@ class Unit(Resource):
             enabled = state.exists and state.enabled
             return (RemoveUnit(self.name, enabled, original if original.content is not None else None),)
         return (RestoreUnit(self.name, state.enabled, state.running),)
+
+
+@dataclass(frozen=True)
+class KubeletUnit(Unit):
+    """Delays a restart while kubelet is starting the control-plane pods, because a restart would delay them."""
+
+    async def apply(self, host: Host) -> None:
+        await staticpods.wait_until_started(host)
+        await super().apply(host)

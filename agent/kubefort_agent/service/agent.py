@@ -37,11 +37,10 @@ from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.resources import secret
 from kubefort_agent.service import config
 from kubefort_agent.service.coordinator_client import CoordinatorClient
-from kubefort_agent.service.identity import common_name, validity_error
+from kubefort_agent.service.identity import common_name, follow, keep_valid, validity_error
 from kubefort_agent.service.link import Link
 from kubefort_agent.service.logs import support_files
 from kubefort_agent.service.pace import Pace
-from kubefort_agent.service.renewal import follow, keep_valid
 
 _log = log.get("agent")
 

@@ -22,9 +22,8 @@ from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
 from kfctl.actions import bundles
-from kfctl.actions.adopt_config import KubeadmState, cluster_file, images, losses
+from kfctl.actions.adopt_config import KubeadmState, cluster_file, images, kubeadm_addons, losses
 from kfctl.actions.adopt_fields import Loss
-from kfctl.actions.adopt_nodes import kubeadm_addons
 from kfctl.actions.adopt_pods import EDITS_CHECK
 from kfctl.actions.init import join_command, join_first
 from kfctl.api.client import Client

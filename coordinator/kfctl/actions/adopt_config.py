@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 from kubefort.config import kubectl_yaml
 from kubefort.errors import Refused
+from kubefort.kubeadm import adopted, kubelet
 from kubefort.kubeadm.addresses import API_PORT, host_port, split_endpoint
 from kubefort.kubeadm.certificates import CA_FILES
-from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
+from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, CAName, Cluster, ProvidedCA
 from kubefort.model.document import Object
 from kubefort.model.versions import parse, rules
 
-from kfctl.actions import adopt_fields, adopt_nodes
+from kfctl.actions import adopt_fields
 from kfctl.actions.adopt_fields import Loss
 from kfctl.actions.adopt_pods import Adopted, adopt_component, subnets
 
@@ -25,6 +28,7 @@ _SECTIONS = {
     "kube-scheduler": "scheduler",
 }
 _ENDPOINT = "kubeadm.kubernetes.io/kube-apiserver.advertise-address.endpoint"
+ADDONS = (f"DaemonSet/{PROXY}", "Deployment/coredns")
 
 
 @dataclass(frozen=True)
@@ -35,7 +39,7 @@ class KubeadmState:
     nodes: Sequence[Object]
     api_servers: Sequence[Object]
     files: Collection[str]
-    addons: Collection[str] = adopt_nodes.ADDONS
+    addons: Collection[str] = ADDONS
     pods: Sequence[Object] = ()
     """The mirror pods of all control-plane components."""
 
@@ -75,8 +79,8 @@ def cluster_file(found: KubeadmState) -> Object:
     endpoint = host_port(*split_endpoint(shared or min(found.endpoints.values())))
     pod_subnets, service_subnets = _subnets(found)
     components = {name: each.settings for name, each in _control_plane(found).items()}
-    runs_proxy = adopt_nodes.runs_proxy(config, found.addons) and "kube-proxy" in found.maps
-    proxy = found.document("kube-proxy", "config.conf") if runs_proxy else None
+    has_proxy = runs_proxy(config, found.addons) and "kube-proxy" in found.maps
+    proxy = found.document("kube-proxy", "config.conf") if has_proxy else None
     if not pod_subnets:  # the pod network has its own IPAM
         components["kube-controller-manager"].setdefault("extraArgs", {}).setdefault("allocate-node-cidrs", "false")
     document = {
@@ -96,7 +100,7 @@ def cluster_file(found: KubeadmState) -> Object:
         "certificateAuthorities": _cas(found),
         "externalEtcd": config["etcd"].get("external", {}).get("endpoints"),
         "components": {name: settings for name, settings in components.items() if settings},
-        **adopt_nodes.node_settings(config, found.addons, found.kubelet, proxy),
+        **node_settings(config, found.addons, found.kubelet, proxy),
         "hosts": sorted((_host(found, node) for node in found.nodes), key=lambda host: (host["role"], host["name"])),
     }
     kept = {
@@ -201,3 +205,43 @@ def _cas(found: KubeadmState) -> Object:
         name: {"certFile": path, **({"keyFile": keys[name]} if keys[name] in found.files else {})}
         for name, path in cert_files.items()
     }
+
+
+def kubeadm_addons(workloads: Iterable[Object]) -> frozenset[str]:
+    """Return the ADDONS among the workloads of kube-system. One that Helm manages is the operator's."""
+    return frozenset(
+        name
+        for each in workloads
+        if (name := f"{each['kind']}/{each['metadata']['name']}") in ADDONS
+        and (each["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") != "Helm"
+    )
+
+
+def runs_proxy(config: Object, addons: Collection[str]) -> bool:
+    """Return whether kubeadm manages kube-proxy: it was not disabled, skipped or deleted."""
+    return ADDONS[0] in addons and not (config.get("proxy") or {}).get("disabled")
+
+
+def node_settings(config: Object, addons: Collection[str], kubelet_config: Object, proxy: Object | None) -> Object:
+    """Return the cluster.yaml settings that keep the kubelets and add-ons as they are.
+
+    `config` is the ClusterConfiguration, and `proxy` the KubeProxyConfiguration if `runs_proxy`.
+    """
+    network = config["networking"]
+    pods, services = (tuple(filter(None, network.get(key, "").split(","))) for key in ("podSubnet", "serviceSubnet"))
+    cluster = Cluster(config["kubernetesVersion"], domain=network["dnsDomain"], service_subnets=services)
+    runs_dns = ADDONS[1] in addons and not (config.get("dns") or {}).get("disabled")
+    proxy_fields = {"mode": "none"}
+    if proxy is not None:
+        defaults = {**proxy_configuration(cluster, ""), "clusterCIDR": ",".join(pods) or None}
+        proxy_fields = _other_than(defaults, {"clusterCIDR": "", **adopted.proxy_fields(proxy)})
+    return {
+        "kubelet": _other_than(kubelet.kubeadm_defaults(cluster), adopted.kubelet_fields(kubelet_config)),
+        "kubeletServingCertificates": "unmanaged",
+        "kubeProxy": proxy_fields,
+        **({} if runs_dns else {"dns": "none"}),
+    }
+
+
+def _other_than(defaults: Mapping[str, Any], fields: Mapping[str, Any]) -> Object:
+    return {key: value for key, value in fields.items() if key not in defaults or defaults[key] != value}

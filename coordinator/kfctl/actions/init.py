@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -10,15 +12,19 @@ from kubefort.config import addon_files, host_files, loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model.bundle import read_manifest
+from kubefort.model import document
+from kubefort.model.bundle import MANIFEST, read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.health import COMPLETE_PHASE
 from kubefort.model.host_files import with_sources
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import Overview
+from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.status import Check
 from kubefort.pki import identity
 from kubefort.system import paths
+from kubefort.system.process import run
 from msgspec.structs import replace
 
 from kfctl.actions import apply, bundles
@@ -27,6 +33,7 @@ from kfctl.actions.join import needs_plugin
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.cli.options import Output
+from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, kubectl, this_host
 from kfctl.local.enrolment import JoinTarget, enrol, enrolled, own_state, same_cluster, start_agent
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
@@ -281,3 +288,37 @@ async def dry_init(options: InitOptions, output: Output) -> None:
         [*(f"warning: {w}" for w in warnings), "Dry run. These steps would run:", *(f"  {step}" for step in steps)]
     )
     report.result(text, status="dry-run", steps=steps, cluster=cluster)
+
+
+def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitOptions:
+    """Return `options`, with a downloaded bundle if none was given and the coordinator lacks the one it needs."""
+    this_host.require_root("init")
+    is_member = enrolled() is not None
+    if options.bundles or (is_member and (paths.KUBERNETES / "admin.conf").exists()):
+        return options
+    report = reporter(output)
+    file, host = read_input(options, lambda _: None)  # `init` prints the warnings
+    stored = [path.parent.name for path in (paths.COORDINATOR / "bundles").glob(f"v*/{MANIFEST}")]
+    version = version_to_download(options, file, stored)
+    if not version:
+        return options
+    cluster, _ = requested_cluster(options, file, [version])
+    node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)
+    if not is_member:
+        asyncio.run(_check_host(cluster, node, options.ignored))
+    if cluster.proxy:
+        bundles.use_proxy(cluster.proxy, config_directory(options))
+    return dataclasses.replace(options, bundles=(bundles.download(cluster, sources, report),))
+
+
+async def _check_host(cluster: Cluster, node: Node, ignored: tuple[str, ...]) -> None:
+    """Run the agent's preflight checks that need no bundle. Raises Refused if one of them reports an error."""
+    spec = NodeSpec(0, cluster, node, "enrolled", ignored_checks=ignored)
+    answer = await run("kubefort-agent", "preflight", stdin=document.encode(spec))
+    checks = document.decode(answer.stdout.encode(), tuple[Check, ...], "the output of `kubefort-agent preflight`")
+    if errors := [each for each in checks if each.severity == "error"]:
+        lines = (f"  [{each.name}] {each.message}" + (f"\n    {each.hint}" if each.hint else "") for each in errors)
+        raise Refused(
+            "\n".join((f"preflight checks failed on {node.name}:", *lines)),
+            "fix the errors, or pass --ignore-preflight-errors; nothing was downloaded or changed",
+        )

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import click
 import msgspec
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.model import bounds
 from kubefort.model.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.overview import Overview
 from kubefort.model.text import printable
 from kubefort.system.retry import backoff
 
-from kfctl.actions.components import hosts_of
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 
@@ -123,3 +123,13 @@ def _shown(text: str) -> str:
 def _rfc3339(time: float) -> str:
     moment = datetime.datetime.fromtimestamp(time, datetime.timezone.utc)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+def hosts_of(overview: Overview, component: str) -> tuple[str, ...]:
+    """Return the hosts that run `component`. Raises InvalidInput if there are none."""
+    found = tuple(host.name for host in overview.hosts if component in host.run_modes)
+    if not found:
+        known = dict.fromkeys(name for host in overview.hosts for name in host.run_modes)
+        hint = f"use one of {', '.join(known)}" if known else "run `kfctl status`: the cluster has no hosts yet"
+        raise InvalidInput(f"no host runs component {component}", f"{hint}; for pods, use kubectl")
+    return found

@@ -102,9 +102,8 @@ def command(
       # Create a cluster from a configuration file, without internet access
       kfctl init --bundle /root/bundle --config cluster.yaml
     """
-    from kfctl.actions.init import dry_init, init
+    from kfctl.actions.init import dry_init, init, with_bundle
     from kfctl.actions.init_config import InitOptions
-    from kfctl.actions.init_download import with_bundle
 
     options = InitOptions(
         operator_config=config_of(context),

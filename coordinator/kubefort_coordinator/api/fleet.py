@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
+from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import HostHealth
 from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import OperationState
@@ -25,11 +27,14 @@ from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
 
-from kubefort_coordinator.api import artifact_stream, contested, desired_state, own_operation, pace
+from kubefort_coordinator.agents.pacing import silence_limit
+from kubefort_coordinator.api import contested, own_operation
 from kubefort_coordinator.api.authorization import CALLER, check_key
 from kubefort_coordinator.api.generations import ObservedGenerations
 from kubefort_coordinator.api.host_limits import limited
-from kubefort_coordinator.artifacts.downloads import RateLimiter
+from kubefort_coordinator.api.transport.metering import CONNECTION
+from kubefort_coordinator.artifacts.bundles import CHUNK
+from kubefort_coordinator.artifacts.downloads import RateLimiter, rate_limit
 from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
@@ -38,11 +43,14 @@ from kubefort_coordinator.desired.service_addresses import key_names, with_addre
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.pki import external_ca
 from kubefort_coordinator.pki.keystore import may_fetch
+from kubefort_coordinator.state.records import Records
 
 PROTOCOL, OLDEST = 1, 1
 """The coordinator's protocol version, and the oldest agent protocol version that it supports."""
 
 LOG = log.get("fleet")
+KEEPALIVE_S = 25.0
+"""Seconds between the empty chunks that a waiting host gets. An agent gives up after 60 seconds without a chunk."""
 
 
 @limited
@@ -77,7 +85,7 @@ class Fleet(FleetServiceServicer):
             routes = self._coordinator.routes.subscribe(held_routes, self._coordinator.publisher.notifier(host).notify)
             reader = asyncio.create_task(self._read(host, request_iterator, routes, stream))
             try:
-                if first := pace.begin(self._coordinator, host, hello.hello.ping_s):
+                if first := begin_pacing(self._coordinator, host, hello.hello.ping_s):
                     yield first
                 async for message in self._messages(host, reader, held, routes, stream):
                     yield message
@@ -162,7 +170,7 @@ class Fleet(FleetServiceServicer):
                     yield wire.ConnectResponse(routes=update)
                 continue
             spec = self._coordinator.publisher.spec(host)
-            if held is not None and desired_state.addresses_predate(self._coordinator.records, spec):
+            if held is not None and _addresses_predate(self._coordinator.records, spec):
                 spec = with_addresses_of(spec, held)
             else:
                 held = None
@@ -182,7 +190,7 @@ class Fleet(FleetServiceServicer):
             raise error
 
     def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
-        yield from pace.request(self._coordinator, host)
+        yield from _status_request(self._coordinator, host)
         trusted = self._coordinator.sessions.session(host).trusts
         if (trust := fleet_ca.trust_update(self._coordinator, CALLER.get().key, trusted)) is not None:
             yield trust.ca, wire.ConnectResponse(trust=trust)
@@ -256,7 +264,7 @@ class Fleet(FleetServiceServicer):
         limiter = self._limiters.setdefault(host, RateLimiter())
         async with (
             self._file(request.sha256) as path,
-            contextlib.aclosing(artifact_stream.send(self._coordinator, host, path, request.offset, limiter)) as chunks,
+            contextlib.aclosing(_send_file(self._coordinator, host, path, request.offset, limiter)) as chunks,
         ):
             async for chunk in chunks:
                 yield chunk
@@ -379,3 +387,62 @@ class Fleet(FleetServiceServicer):
         caller, now = CALLER.get(), self._coordinator.clock()
         entry = AuditEntry(now, f"host/{caller.name}", action, "succeeded", caller.address, {key: subject})
         self._coordinator.audit.record_credential(entry, subject)
+
+
+def begin_pacing(coordinator: Coordinator, host: str, ping_s: float) -> wire.ConnectResponse | None:
+    """Watch the caller's connection, and return the first message for an agent that supports Pace.
+
+    `ping_s` is from the agent's hello.
+    """
+    session = coordinator.sessions.session(host)
+    session.paced, session.asked = bool(ping_s and coordinator.pacing.of(host).report_s), 0
+    heard = (lambda: session.heard(coordinator.clock())) if session.paced else None
+    if (connection := CONNECTION.get(None)) is not None:
+        connection.expect(silence_limit(ping_s), heard)
+    return _pace(coordinator, host) if ping_s else None
+
+
+def _status_request(coordinator: Coordinator, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+    """Yield the ID and the message of the latest request for the host's status, if there is one."""
+    session = coordinator.sessions.session(host)
+    if session.paced and session.asked:
+        yield f"status {session.asked}", _pace(coordinator, host)
+
+
+def _pace(coordinator: Coordinator, host: str) -> wire.ConnectResponse:
+    pace = coordinator.pacing.of(host)
+    return wire.ConnectResponse(pace=wire.Pace(ping_s=pace.ping_s, report_s=pace.report_s, spread_s=pace.spread_s))
+
+
+def _addresses_predate(records: Records, spec: NodeSpec) -> bool:
+    """Return whether the Service addresses are still those of a backup. Until then, each host keeps its own."""
+    if spec.cluster.service_load_balancer is None or not spec.reaches("node"):
+        return False
+    services = records.services()
+    return services is not None and services.term != spec.term
+
+
+async def _send_file(
+    coordinator: Coordinator, host: str, path: Path, offset: int, limiter: RateLimiter
+) -> AsyncGenerator[wire.FetchArtifactResponse, None]:
+    """Yield the file from `offset` on, in the host's time slices (see artifacts/downloads.py) and rate limits.
+
+    Each wait begins with an empty chunk. The interceptors keep the last message, which must not be a full one then.
+    """
+    queue, budget = coordinator.downloads, coordinator.budgets[host].downloads
+    rate = rate_limit(coordinator.records)
+    urgent = coordinator.records.require_host(host).role == CONTROL_PLANE  # only these restore snapshots, too
+    with await asyncio.to_thread(path.open, "rb", 0) as file, queue.download(host, urgent=urgent) as download:
+        end = os.fstat(file.fileno()).st_size
+        for start in range(offset, end, CHUNK):
+            size = min(CHUNK, end - start)
+            delay = limiter.delay(size, rate, coordinator.monotonic()) if rate else 0.0
+            if delay or budget.delay():
+                queue.release(download)
+                yield wire.FetchArtifactResponse()
+                await asyncio.sleep(delay)
+            await budget.spend(size)
+            while not queue.request(download):
+                yield wire.FetchArtifactResponse()
+                await download.wait(KEEPALIVE_S)
+            yield wire.FetchArtifactResponse(chunk=await asyncio.to_thread(os.pread, file.fileno(), size, start))

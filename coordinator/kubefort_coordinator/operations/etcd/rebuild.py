@@ -2,17 +2,80 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import ClassVar
+
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RebuildEtcdArguments
 
+from kubefort_coordinator.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.cluster import etcd_repair
+from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
+from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcdMember
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.phases.control_plane import JoinEtcd
 from kubefort_coordinator.phases.nodes import RegisterNodes
+from kubefort_coordinator.state.records import HostRecord
+
+
+@dataclass(frozen=True)
+class RetireEtcdMember(Phase):
+    """Stop the host's member permanently, once the others have quorum without it.
+
+    The agent moves the data aside when the host gets a new member. A healthy member is retired only with `force`.
+    A learner comes from an earlier attempt and is kept, unless its data is lost too.
+    """
+
+    force: bool = False
+    name: ClassVar[str] = "retire-etcd-member"
+    deadline: ClassVar[float] = 300.0
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Stop the old etcd member on {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.require_host(self.host)
+        if host.etcd is not None:
+            blocker = await self._blocker(coordinator, host)
+            if blocker is not None:
+                return Wait(blocker, 1.0) if blocker else DONE
+            cause = etcd_repair.damage(coordinator, host.name)
+            why = f": {cause.summary}" if cause is not None else ""
+            message = f"rebuilding the etcd member on {host.name} (its old data is kept in /var/lib/etcd){why}"
+            coordinator.events.record(host.name, "EtcdMemberRetired", message, warning=True)
+            coordinator.publisher.update_host(host.name, etcd=None)
+        wait = not_converged(coordinator, host.name)
+        return Wait(wait) if wait else DONE
+
+    async def _blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        """Return what to wait for before retiring the member: None to retire it now, "" to keep it."""
+        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
+        if not others:
+            raise Refused(
+                f"{host.name} has the only remaining etcd member", "repair the other members first; run `kfctl doctor`"
+            )
+        async with coordinator.etcd(*others) as etcd:
+            members = await etcd.members()
+            own = member_of(members, host)
+            if own is None:
+                return None
+            health = await member_health(etcd, members)
+            healthy = next(view.healthy for view in health if view.id == own.id)
+            lost = etcd_repair.damage(coordinator, host.name) is not None
+            if (own.is_learner and not lost) or (healthy and not self.force):
+                return ""
+            if not self.force and etcd_repair.may_be_alive(coordinator, host.name):
+                return f"the etcd member on {host.name} to answer, because its agent reports no fault"
+            blocker = remove_blocker(health, own.id, forced=self.force)
+            if blocker:
+                return f"the other etcd members ({blocker})"
+            await transfer_leadership(coordinator, etcd, own, health)
+        return None
 
 
 def phases(arguments: RebuildEtcdArguments, _: Coordinator) -> tuple[Phase, ...]:

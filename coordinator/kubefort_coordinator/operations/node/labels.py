@@ -2,16 +2,45 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+from typing import ClassVar
+
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import LabelArguments
+from kubefort.model.operation import LabelArguments, NodeChange
 from kubefort.model.versions import parse, rules
 
+from kubefort_coordinator.clients.kubernetes.node_labels import apply_label_change, label_change_patch
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.operations.node import drain
-from kubefort_coordinator.operations.node.label_phases import LabelNode
+
+
+@dataclass(frozen=True)
+class LabelNode(Phase):
+    """Apply the change to the Node object, keeping labels and taints that were set by others."""
+
+    change: NodeChange = field(default_factory=NodeChange)
+    name: ClassVar[str] = "label-node"
+
+    @property
+    def title(self) -> str:
+        return f"Update the labels and taints of node {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.require_host(self.host)
+        labels, taints = apply_label_change(host.labels, host.taints, self.change)
+        coordinator.publisher.update_host(self.host, labels=labels, taints=taints)
+        kubernetes = coordinator.kubernetes()
+        node = await kubernetes.get("Node", self.host)
+        if node is None:
+            raise Refused(f"node {self.host} not found", "run `kubectl get nodes` to list the nodes")
+        patch = label_change_patch(node, self.change)
+        if patch:
+            await kubernetes.patch_node(self.host, patch)
+        return DONE
 
 
 def check(arguments: LabelArguments, coordinator: Coordinator) -> None:

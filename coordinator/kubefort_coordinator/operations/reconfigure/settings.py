@@ -23,7 +23,7 @@ from kubefort_coordinator.desired.render import cluster_of, with_fields, with_ru
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.node import labels
-from kubefort_coordinator.operations.node.label_phases import LabelNode
+from kubefort_coordinator.operations.node.labels import LabelNode
 from kubefort_coordinator.operations.reconfigure import convert, restart
 from kubefort_coordinator.operations.reconfigure.load_balancer_phases import WaitForKubeProxy
 from kubefort_coordinator.operations.reconfigure.settings_phases import (

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import ClassVar
+
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import VipMoveArguments
@@ -10,8 +13,31 @@ from kubefort_coordinator.cluster import vip
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.vip.phases import MoveVirtualIP
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+
+
+@dataclass(frozen=True)
+class MoveVirtualIP(Phase):
+    """Make the host preempt: it adds the address first, and the old holder releases it on the next advertisement."""
+
+    name: ClassVar[str] = "move-vip"
+    deadline: ClassVar[float] = 120.0
+
+    @property
+    def title(self) -> str:
+        return f"Move the virtual IP to {self.host or 'the next eligible host'}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        target = self.host or coordinator.records.require_cluster().vip_holder or vip.successor(coordinator)
+        if not target:
+            raise Refused("no other host is eligible for the virtual IP", "run `kfctl vip status` to see why")
+        held = vip.holders(coordinator)
+        if held == [target]:
+            return DONE
+        coordinator.publisher.update_cluster(vip_holder=target)
+        if target in held:
+            return Wait(f"{' and '.join(each for each in held if each != target)} to release the virtual IP", 1.0)
+        return Wait(vip.blocker(coordinator, target) or f"{target} to take the virtual IP", 1.0)
 
 
 def phases(arguments: VipMoveArguments, _: Coordinator) -> tuple[Phase, ...]:

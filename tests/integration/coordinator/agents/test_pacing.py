@@ -14,7 +14,7 @@ from kubefort.pki.identity import Identity
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_agent.service import link
 from kubefort_coordinator.agents import pacing, sessions
-from kubefort_coordinator.api import pace
+from kubefort_coordinator.api import fleet as service
 from kubefort_coordinator.api.transport.limits import Limits
 from kubefort_coordinator.api.transport.listener import Listener
 from kubefort_coordinator.operations.etcd import restore
@@ -62,7 +62,7 @@ async def test_worker_reports_only_changes_and_on_request(
 ) -> None:
     monkeypatch.setattr(link, "STATUS_INTERVAL_S", 0.02)
     coordinator, reports, pings = world.coordinator, list[str](), dict[str, float]()
-    store, begin = coordinator.sessions.status, pace.begin
+    store, begin = coordinator.sessions.status, service.begin_pacing
 
     def count(host: str, status: Any) -> None:
         reports.append(host)
@@ -78,7 +78,7 @@ async def test_worker_reports_only_changes_and_on_request(
             await asyncio.sleep(0.02)
 
     monkeypatch.setattr(coordinator.sessions, "status", count)
-    monkeypatch.setattr(pace, "begin", note)
+    monkeypatch.setattr(service, "begin_pacing", note)
     chosen = {name: world.identities[name] for name in (PLANE, WORKER)}
     fleet = SimulatedFleet(tmp_path / "hosts", world.fleet_address, chosen, cluster.OLD)
     agents, session = asyncio.create_task(fleet.run()), coordinator.sessions.session(WORKER)
@@ -107,7 +107,7 @@ async def test_worker_reports_only_changes_and_on_request(
 async def test_silent_agent_is_disconnected_but_one_that_sends_is_not(
     world: Large, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pace, "silence_limit", lambda ping_s: 1.0)
+    monkeypatch.setattr(service, "silence_limit", lambda ping_s: 1.0)
     hello = framed(wire.ConnectRequest(hello=wire.Hello(protocol=1)).SerializeToString())
     async with (
         connect("127.0.0.1", world.fleet_port, "127.0.0.2", tls(world.identities[PLANE])) as alive,

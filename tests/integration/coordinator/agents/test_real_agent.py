@@ -13,7 +13,7 @@ from kubefort.system.retry import within
 from kubefort_agent.service.agent import Agent
 from kubefort_agent.service.identity import RENEW_BELOW, lifetime_remaining
 from kubefort_coordinator.cluster.health.host_health import not_converged
-from kubefort_coordinator.operations.lifecycle.reset_phases import DeleteHost
+from kubefort_coordinator.operations.lifecycle.reset import DeleteHost
 
 from tests.support.coordinator.agent import NOTHING, no_checks
 from tests.support.coordinator.records import CLUSTER

@@ -18,7 +18,7 @@ from kubefort.model.status import NodeStatus
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import FetchArtifactRequest
 from kubefort_agent.service.coordinator_client import CoordinatorClient
-from kubefort_coordinator.api import artifact_stream
+from kubefort_coordinator.api import fleet
 from kubefort_coordinator.artifacts import downloads
 from kubefort_coordinator.phases.hosts import PrepareHosts
 
@@ -84,7 +84,7 @@ async def test_waiting_is_shown_and_trips_no_timeout(running: Running, monkeypat
     world, artifact = running.world, add_artifact(running, 1000)
     queue = world.coordinator.downloads = downloads.DownloadQueue(slots=1)
     monkeypatch.setattr(downloads, "TURN_S", LONG)
-    monkeypatch.setattr(artifact_stream, "KEEPALIVE_S", 0.05)
+    monkeypatch.setattr(fleet, "KEEPALIVE_S", 0.05)
     monkeypatch.setattr("kubefort_agent.service.coordinator_client.CHUNK_TIMEOUT", 1.5)
     monkeypatch.setattr(PrepareHosts, "deadline", 1.0)
     host = world.host("w-1", fault=unprepared)

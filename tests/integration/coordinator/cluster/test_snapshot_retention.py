@@ -20,7 +20,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.main import restore_backup, write_backup
-from kubefort_coordinator.operations.lifecycle.reset_phases import ResetHost
+from kubefort_coordinator.operations.lifecycle.reset import ResetHost
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state import retention
 from kubefort_coordinator.state.records import OperationRecord, OperatorRecord, SnapshotRecord

@@ -18,7 +18,7 @@ from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.engine.phase import Wait
-from kubefort_coordinator.operations.etcd.rebuild_phases import RetireEtcdMember
+from kubefort_coordinator.operations.etcd.rebuild import RetireEtcdMember
 from kubefort_coordinator.operations.upgrade.self_upgrade import InstallPackages
 
 from tests.support.coordinator.fakes import FakeKubernetes

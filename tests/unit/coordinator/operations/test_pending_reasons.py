@@ -13,7 +13,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.status import Facts, NodeStatus, Pending
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import Done, Wait
-from kubefort_coordinator.operations.lifecycle.adopt_phases import CompareHosts
+from kubefort_coordinator.operations.lifecycle.adopt import CompareHosts
 from kubefort_coordinator.operations.upgrade.component import UpgradeComponent
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 

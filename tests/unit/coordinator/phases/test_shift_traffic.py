@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.engine.phase import DONE, Wait
-from kubefort_coordinator.operations.lifecycle.reset_phases import RemoveEtcdMember
+from kubefort_coordinator.operations.lifecycle.reset import RemoveEtcdMember
 from kubefort_coordinator.phases.shift_traffic import HandOverVirtualIP
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
-from kfctl.actions.adopt_config import KubeadmState, cluster_file
-from kfctl.actions.adopt_nodes import kubeadm_addons
+from kfctl.actions.adopt_config import KubeadmState, cluster_file, kubeadm_addons
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import adopted, kubelet

@@ -21,8 +21,8 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.cluster import etcd_repair, snapshots
+from kubefort_coordinator.operations.etcd import restore
 from kubefort_coordinator.operations.etcd import restore as etcd_restore
-from kubefort_coordinator.operations.etcd import restore_phases
 from kubefort_coordinator.state.records import HostRecord, OperationRecord
 from msgspec.structs import replace
 
@@ -97,7 +97,7 @@ async def perform(running: Running, **changes: object) -> OperationState:
 async def test_restore_runs_on_the_surviving_hosts(
     running: Running, monkeypatch: pytest.MonkeyPatch, snapshot: str
 ) -> None:
-    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
+    monkeypatch.setattr(restore, "UNREACHABLE_S", 0.0)
     await lose_majority(running)
     state = await perform(running, snapshot=snapshot)
     assert (state.status, state.error) == ("succeeded", "")
@@ -124,12 +124,12 @@ async def test_restore_runs_on_the_surviving_hosts(
 async def test_restore_fails_without_changes_if_a_host_disconnects(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", LONG)
+    monkeypatch.setattr(restore, "UNREACHABLE_S", LONG)
     await lose_majority(running)
     begun = await running.start("etcd-restore", RestoreArguments("cp-2", SURVIVORS, ""))
     next(host.task for host in running.world.hosts if host.name == "w-1" and host.task).cancel()
     await running.world.until(lambda: running.world.coordinator.sessions.connected_count == 1)
-    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
+    monkeypatch.setattr(restore, "UNREACHABLE_S", 0.0)
     assert "w-1 disconnected" in (await running.end(begun.id)).error
     assert (await perform(running, snapshot="")).status == "succeeded"
 
@@ -200,7 +200,7 @@ async def test_only_the_restoring_host_can_fetch_the_decrypted_data(running: Run
 async def test_only_control_plane_host_is_restored_onto_an_empty_disk(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
+    monkeypatch.setattr(restore, "UNREACHABLE_S", 0.0)
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)).error == ""
     host, coordinator = running.world.hosts[0], running.world.coordinator
@@ -216,7 +216,7 @@ async def test_only_control_plane_host_is_restored_onto_an_empty_disk(
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restore_phases, "UNREACHABLE_S", 0.0)
+    monkeypatch.setattr(restore, "UNREACHABLE_S", 0.0)
 
 
 def was_stopped(running: Running) -> bool:
@@ -256,7 +256,7 @@ async def test_nothing_stops_until_the_host_has_tested_the_restore(running: Runn
     host, records = running.world.host_named("cp-2"), running.world.coordinator.records
     host.fault = lambda spec, status: replace(status, restore_check="")
     begun = await running.start("etcd-restore", RestoreArguments(snapshot=snapshot))
-    await running.world.until(lambda: waits_in(running, begun.id, restore_phases.TryRestore.name))
+    await running.world.until(lambda: waits_in(running, begun.id, restore.TryRestore.name))
     running.world.server.runner.abort(begun.id)
     assert records.require_host("cp-2").restore_check is None, "the host deletes the decrypted snapshot"
     failure = Pending("restore-check", reasons.RESTORE_CHECK_FAILED, "no space left on device")
@@ -312,7 +312,7 @@ async def test_a_resumed_restore_does_not_replace_an_etcd_that_has_recovered(
         raise Refused("interrupted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(restore_phases.StopControlPlanes, "run", fail)
+        patch.setattr(restore.StopControlPlanes, "run", fail)
         first = await perform(running)
     etcd.found((("cp-2", "https://192.0.2.2:2380"),))
     again = await perform(running)
@@ -341,7 +341,7 @@ async def test_a_restore_accounts_for_what_happened_after_the_snapshot(running: 
     state = await perform(running)
     assert (state.status, state.error) == ("succeeded", "")
     assert any("different cluster CA" in each for each in state.warnings)
-    assert any("w-1" in each.warnings for each in state.phases if each.name == restore_phases.ReportOldNodes.name)
+    assert any("w-1" in each.warnings for each in state.phases if each.name == restore.ReportOldNodes.name)
     assert ("Secret", "password", {}) in api.patches, "it is encrypted with the current key again"
     specs = running.world.host_named("cp-2").specs
     assert EtcdRestore(saved.data, 10**9) in [spec.etcd.restore for spec in specs if spec.etcd]

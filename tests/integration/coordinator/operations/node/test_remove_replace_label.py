@@ -93,7 +93,7 @@ async def test_invalid_label_changes_are_refused(running: Running, change: Label
 
 
 async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset_phases.OFFLINE_AFTER_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset.OFFLINE_AFTER_S", 0.0)
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
     await running.end((await running.start("label", LabelArguments("cp-3", NodeChange({"rack": "7"})))).id)

@@ -15,7 +15,7 @@ from kubefort.model.operation import ConfigureArguments
 from kubefort.model.status import KubeletFiles
 from kubefort_coordinator.engine.phase import Done
 from kubefort_coordinator.operations.apply.diff import changes
-from kubefort_coordinator.operations.lifecycle.adopt_kubelet import KeepKubeletSettings
+from kubefort_coordinator.operations.lifecycle.adopt import KeepKubeletSettings
 
 from tests.support.coordinator.running import Running
 

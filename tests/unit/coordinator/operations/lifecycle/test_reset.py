@@ -11,7 +11,7 @@ from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.cluster import etcd_members, vip
 from kubefort_coordinator.engine.phase import DONE
-from kubefort_coordinator.operations.lifecycle.reset_phases import RemoveEtcdMember
+from kubefort_coordinator.operations.lifecycle.reset import RemoveEtcdMember
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
