@@ -14,7 +14,6 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.kubeadm import upgrades
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, UpgradeArguments
 from kubefort.model.removed_flags import in_version
@@ -69,11 +68,11 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
         host for host in hosts if has_upgraded(coordinator, host, upgrade) or (host.cordon and host.node_upgrade)
     ]
     upgraded.sort(key=lambda host: order.get(host.name, len(order)), reverse=True)
-    workers = [host.name for host in upgraded if host.role != CONTROL_PLANE]
+    workers = tuple(host.name for host in upgraded if host.role != CONTROL_PLANE)
     return msgspec.structs.replace(
         upgrade,
         control_planes=tuple(host.name for host in upgraded if host.role == CONTROL_PLANE),
-        workers=upgrades.batches(workers, arguments.max_unavailable),
+        workers=tuple(rollout.batches(msgspec.structs.replace(arguments, hosts=workers), coordinator)),
         skipped=arguments.skipped,
         done=False,
         rollback=True,

@@ -123,7 +123,7 @@ class Attempt(Document, frozen=True):
 
 
 class RebootState(Document, frozen=True):
-    """The progress of a host's current or last reboot; see kubefort_coordinator.operations.upgrade.reboot_phases.
+    """The progress of a host's current or last reboot; see kubefort_coordinator.operations.node.reboot.
 
     Attributes:
         request: What the host is asked to do now. Set only while the operation is running.

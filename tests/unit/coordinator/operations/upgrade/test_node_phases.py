@@ -128,6 +128,16 @@ async def test_rollback_is_refused_once_all_etcd_members_run_the_next_minor(flee
     assert "kfctl etcd restore before.db" in refused.value.hint
 
 
+async def test_rollback_takes_the_canaries_first_and_the_other_workers_in_reverse(fleet: Fleet) -> None:
+    coordinator, record = fleet.coordinator, fleet.coordinator.records.require_host("w1")
+    for name in "abc":
+        coordinator.records.put_host(msgspec.structs.replace(record, name=name))
+        coordinator.publisher.update_host(name, joined=True, node_upgrade=NodeUpgradeState(NEW, "node"))
+    coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("a",), ("b",), ("c",))))
+    wanted = UpgradeArguments("v1.36.2", rollback=True, groups=(("a",),), max_unavailable="2")
+    assert rollback.make_plan(wanted, coordinator).workers == (("a",), ("c", "b"))
+
+
 async def test_host_rolls_back_if_its_api_server_never_started(fleet: Fleet) -> None:
     coordinator: Any = fleet.coordinator
     membership = EtcdMembership((("cp1", "https://192.0.2.1:2380"),), "new")
