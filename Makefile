@@ -168,7 +168,7 @@ bench-%: deb ## Run one benchmark; the last line of its output is JSON (root)
 	$(NEEDS_ROOT)
 	@$(PYTHON) -m tests.bench.$(subst -,_,$*)
 
-bench-vip bench-etcd-leader-transfer bench-grpc-memory: apt-test
+bench-vip bench-etcd-leader-transfer bench-grpc-memory bench-fleet: apt-test
 
 # These two run from the source tree, and need no package.
 .PHONY: bench-fanout bench-artifacts

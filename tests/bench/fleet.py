@@ -11,9 +11,12 @@ All processes start at once, as after a power loss; `power_on_s` is the time unt
     frozen: `kfctl status` while one agent is stopped with SIGSTOP.
     upgrade: The coordinator's processor time for `kfctl upgrade apply`, with 10% of the workers at a time, and
         `kfctl status` meanwhile.
+    configure: `configure_s` for `kfctl apply` of a kubelet setting, in gated batches of 10% of the workers. Only in
+        fleets of up to 1,000 hosts.
 
 `status_s` is the highest median of the first three steps. In the last line, each top-level field is that of the largest
 fleet with the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest fleet.
+`memory_over_grpc` is `kb_per_host` over the result of `make bench-grpc-memory` with TLS; its goal is at most 1.5.
 
 Environment:
     BENCH_HOSTS, BENCH_STORES, BENCH_STEPS: Comma-separated fleet sizes, stores and steps to measure instead of all.
@@ -23,12 +26,14 @@ Environment:
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
 import statistics
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from typing import Any, cast
@@ -36,11 +41,13 @@ from typing import Any, cast
 from kubefort.model.cluster import StoreKind
 from kubefort.system import log
 
+from tests.bench import grpc_memory
 from tests.support.fleet.cluster import NEW, PLANES, names
 from tests.support.fleet.running import RunningFleet, enter_namespace, running_fleet
 
 Row = dict[str, Any]
 REST_S = float(os.environ.get("BENCH_REST_S", "60"))
+MOST_CONFIGURED = 1000
 GOALS = ("kb_per_host", "reconnect_s", "status_s", "status_upgrade_s", "idle_cpu_percent")
 
 
@@ -102,8 +109,13 @@ def frozen(fleet: RunningFleet) -> Row:
     return timings("frozen", seconds)
 
 
+def restarts(fleet: RunningFleet) -> Counter[str]:
+    """Return how often each host's kubelet has restarted so far."""
+    return Counter(name for each in fleet.hosts for name in each.ask())
+
+
 def upgrade(fleet: RunningFleet) -> Row:
-    used = fleet.coordinator.cpu_seconds()
+    used, before = fleet.coordinator.cpu_seconds(), restarts(fleet)
     argv, meanwhile = ("upgrade", "apply", NEW, "--max-unavailable=10%", "--min-healthy-time=1s", "--yes"), []
     with futures.ThreadPoolExecutor(1) as pool:
         running = pool.submit(fleet.kfctl, *argv)
@@ -115,8 +127,7 @@ def upgrade(fleet: RunningFleet) -> Row:
     time.sleep(2.0)  # the last phase sends every host a new spec
     fleet.wait_until_ready()
     used = fleet.coordinator.cpu_seconds() - used
-    restarted = sorted(name for each in fleet.hosts for name in each.ask())
-    assert restarted == sorted(names(fleet.count)), "each kubelet must restart exactly once"
+    assert restarts(fleet) - before == Counter(names(fleet.count)), "each kubelet must restart exactly once"
     return {
         "upgrade_s": round(seconds, 1),
         "upgrade_cpu_ms_per_host": round(1000 * used / fleet.count, 1),
@@ -125,7 +136,32 @@ def upgrade(fleet: RunningFleet) -> Row:
     }
 
 
-STEPS: dict[str, Callable[[RunningFleet], Row]] = {each.__name__: each for each in (rest, restart, frozen, upgrade)}
+def configure(fleet: RunningFleet) -> Row:
+    if fleet.count > MOST_CONFIGURED:
+        return {}
+    file = fleet.directory / "cluster.yaml"
+    file.write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\nkubelet: {maxPods: 120}\n")
+    argv = ("apply", "-f", str(file), "--max-unavailable=10%", "--min-healthy-time=1s")
+    (planned,) = json.loads(fleet.kfctl(*argv, "--dry-run", "-o", "json")[1].stdout)["operations"]
+    phases = Counter(each["name"] for each in planned["phases"])
+    assert phases["gate"] == phases["reconfigure"] < fleet.count, "expected batches, with a gate after each"
+    used, before = fleet.coordinator.cpu_seconds(), restarts(fleet)
+    seconds, result = fleet.kfctl(*argv)
+    assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
+    fleet.wait_until_ready()
+    assert restarts(fleet) - before == Counter(names(fleet.count)), "each kubelet must restart exactly once"
+    return {
+        "configure_hosts": fleet.count,
+        "configure_s": round(seconds, 1),
+        "configure_batches": phases["reconfigure"],
+        "configure_gates": phases["gate"],
+        "configure_cpu_ms_per_host": round(1000 * (fleet.coordinator.cpu_seconds() - used) / fleet.count, 1),
+    }
+
+
+STEPS: dict[str, Callable[[RunningFleet], Row]] = {
+    each.__name__: each for each in (rest, restart, frozen, upgrade, configure)
+}
 
 
 @contextlib.contextmanager
@@ -175,6 +211,9 @@ def summary(rows: list[Row]) -> Row:
     if (cost := "upgrade_cpu_ms_per_host") in largest[0]:
         base = {row["store"]: row[cost] for row in rows if row["hosts"] == least}
         result["growth"] = round(max(row[cost] / base[row["store"]] for row in largest), 2)
+    if configured := [row for row in rows if "configure_s" in row]:
+        worst = max(configured, key=lambda row: (row["hosts"], row["configure_s"]))
+        result |= {name: value for name, value in worst.items() if name.startswith("configure_")}
     return result
 
 
@@ -191,7 +230,11 @@ def main() -> None:
     for store in stores:
         idle = idle_kb(store) if "rest" in setting("BENCH_STEPS", "rest") else 0.0
         rows += [measure(int(count), store, idle) for count in setting("BENCH_HOSTS", "100,1000,5000")]
-    print(json.dumps({**summary(rows), "fleets": rows}))
+    result = summary(rows)
+    if "kb_per_host" in result:
+        least = asyncio.run(grpc_memory.kb_per_connection(grpc_memory.certificate()))
+        result |= {"grpc_kb_per_host": least, "memory_over_grpc": round(result["kb_per_host"] / least, 2)}
+    print(json.dumps({**result, "fleets": rows}))
 
 
 if __name__ == "__main__":

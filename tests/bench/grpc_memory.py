@@ -76,14 +76,18 @@ def _channel(address: str, pem: bytes) -> grpc.aio.Channel:
     return grpc.aio.insecure_channel(address, options)
 
 
+def certificate() -> bytes:
+    """Return a self-signed certificate and its key, in PEM."""
+    with tempfile.TemporaryDirectory() as directory:
+        made = subprocess.run([*_CERTIFICATE.split(), "-keyout", f"{directory}/key"], check=True, capture_output=True)
+        return made.stdout + Path(directory, "key").read_bytes()
+
+
 def main() -> None:
     if sys.argv[1:]:
         asyncio.run(serve(sys.stdin.buffer.read()))
         return
-    with tempfile.TemporaryDirectory() as directory:
-        made = subprocess.run([*_CERTIFICATE.split(), "-keyout", f"{directory}/key"], check=True, capture_output=True)
-        pem = made.stdout + Path(directory, "key").read_bytes()
-    secure, plain = (asyncio.run(kb_per_connection(each)) for each in (pem, b""))
+    secure, plain = (asyncio.run(kb_per_connection(each)) for each in (certificate(), b""))
     print(json.dumps({"connections": CONNECTIONS, "kb_with_tls": secure, "kb_without_tls": plain}))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -18,22 +17,14 @@ from kfctl.cli.options import Output
 from kfctl.output.formatting import echo_json
 from kfctl.output.progress import reporter
 
-
-@dataclass(frozen=True)
-class Consent:
-    """The flags that allow a removal which the coordinator would otherwise refuse."""
-
-    remove_pod_network: bool = False
-    skip_delete_hooks: tuple[str, ...] = ()
+NO_FLAGS = ApplyArguments("", b"")
+"""A request without its file, which `send` adds."""
 
 
-NO_CONSENT = Consent()
-
-
-async def show(config: Path, file: Path, output: Output, consent: Consent = NO_CONSENT) -> bool:
+async def show(config: Path, file: Path, output: Output, flags: ApplyArguments = NO_FLAGS) -> bool:
     """Print the changes that the file would make and the operations that make them. Return whether there are any."""
     async with connect(config) as client:
-        plan = await send(client, file, dry_run=True, consent=consent)
+        plan = await send(client, file, dry_run=True, flags=flags)
     if output == "json":
         echo_json({"differences": plan.differences, "operations": plan.operations})
     else:
@@ -41,10 +32,10 @@ async def show(config: Path, file: Path, output: Output, consent: Consent = NO_C
     return bool(plan.operations)
 
 
-async def apply(config: Path, file: Path, timeout: float, output: Output, consent: Consent = NO_CONSENT) -> None:
+async def apply(config: Path, file: Path, timeout: float, output: Output, flags: ApplyArguments = NO_FLAGS) -> None:
     """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails."""
     async with connect(config) as client:
-        plan = await send(client, file, dry_run=False, consent=consent)
+        plan = await send(client, file, dry_run=False, flags=flags)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
     status = "applied" if plan.operations else "unchanged"
@@ -52,7 +43,7 @@ async def apply(config: Path, file: Path, timeout: float, output: Output, consen
     reporter(output).result(text, status=status, differences=plan.differences)
 
 
-async def send(client: Client, file: Path, *, dry_run: bool, consent: Consent = NO_CONSENT) -> Plan:
+async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArguments = NO_FLAGS) -> Plan:
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
     content = loader.read(file)
     overview = await client.overview(NO_HOSTS)
@@ -62,7 +53,7 @@ async def send(client: Client, file: Path, *, dry_run: bool, consent: Consent = 
     parsed, _ = loader.parse(content, str(file), current)
     addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
     stored = await client.store_files(host_files.read(parsed, file.parent, current) | addons, dry_run)
-    arguments = ApplyArguments(str(file), content, stored, consent.remove_pod_network, consent.skip_delete_hooks)
+    arguments = replace(flags, name=str(file), content=content, stored=stored)
     plan = await client.start_plan("apply", arguments, dry_run)
     for warning in plan.warnings:
         click.echo(f"warning: {warning}", err=True)

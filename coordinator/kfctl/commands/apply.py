@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.rollout_options import rollout_options
+
+if TYPE_CHECKING:
+    from kubefort.model.operation import RolloutOptions
 
 
 @click.command()
@@ -22,6 +27,7 @@ from kfctl.cli.options import Output, config_of, mutating, output_option, run, t
     metavar="ADDON",
     help="Remove this add-on without running its chart's delete hooks. Can be repeated.",
 )
+@rollout_options
 @timeout_option("60m")
 @mutating()
 @output_option
@@ -31,14 +37,15 @@ def command(
     file: Path,
     remove_pod_network: bool,
     skip_delete_hooks: tuple[str, ...],
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
     """Apply a changed cluster.yaml to the running cluster.
 
-    Changes roll out to one host at a time. You can change run modes, component settings, node labels and taints, the
-    names in the API server certificate, the load balancer, the etcd snapshot settings and the coordinator's store.
+    Changes roll out to one control-plane host at a time, and then to the workers in batches. A host that fails is
+    reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start.
     Files that need no restart go to all hosts at once. Add-ons are installed, changed and removed last.
 
     Settings that the file omits keep their current values. If the file changes an immutable setting, the command fails
@@ -53,11 +60,16 @@ def command(
       kfctl apply -f cluster.yaml --dry-run
       # Apply the changes
       kfctl apply -f cluster.yaml
+      # Change one worker first, then a tenth of the workers at a time
+      kfctl apply -f cluster.yaml --canary w1 --max-unavailable 10%
     """
-    from kfctl.actions.apply import Consent, apply, show
+    from kubefort.model.operation import ApplyArguments
 
-    config, consent = config_of(context), Consent(remove_pod_network, skip_delete_hooks)
+    from kfctl.actions.apply import apply, show
+
+    config = config_of(context)
+    flags = rollout.applied_to(ApplyArguments("", b"", {}, remove_pod_network, skip_delete_hooks))
     if dry_run:
-        run(show(config, file, output, consent))
+        run(show(config, file, output, flags))
     else:
-        run(apply(config, file, timeout, output, consent))
+        run(apply(config, file, timeout, output, flags))

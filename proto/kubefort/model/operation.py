@@ -142,7 +142,7 @@ class NodeChange(Document, frozen=True):
     untaint: tuple[str, ...] = ()
 
 
-class ConfigureArguments(Document, frozen=True):
+class ConfigureArguments(RolloutOptions, frozen=True):
     """Change the settings of a running cluster.
 
     Attributes:
@@ -150,7 +150,6 @@ class ConfigureArguments(Document, frozen=True):
         run_modes: The run modes of hosts that join later, by component name.
         cert_sans: Additional SANs for the API server certificates.
         nodes: Label and taint changes by host name.
-        hosts: All hosts in rollout order. Set by the coordinator.
         fields: New values, as JSON data, of the fields of Cluster that change "at-once" or in a "rollout".
         kubelets: New kubelet settings of single hosts, by host name.
     """
@@ -159,12 +158,11 @@ class ConfigureArguments(Document, frozen=True):
     run_modes: dict[str, RunMode] = {}
     cert_sans: tuple[str, ...] = ()
     nodes: dict[str, NodeChange] = {}
-    hosts: tuple[str, ...] = ()
     fields: dict[str, object] = {}
     kubelets: dict[str, HostKubelet] = {}
 
 
-class ApplyArguments(Document, frozen=True):
+class ApplyArguments(RolloutOptions, frozen=True):
     """Make the cluster match a cluster.yaml. `name` is the path that the operator gave, for error messages.
 
     `stored` maps each file that it names to the file's reference on the coordinator (see kubefort.model.host_files).

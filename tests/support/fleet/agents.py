@@ -1,7 +1,7 @@
 """Run thousands of agents, with the real link and reconciler, on simulated hosts.
 
-Each host has one resource, a kubelet that takes a moment to restart in another version and records that it did. Its
-facts, certificates and probe results are made up, in the sizes that a real host reports.
+Each host has one resource, a kubelet that takes a moment to restart with another version or other settings, and
+records that it did. Its facts, certificates and probe results are made up, in the sizes that a real host reports.
 """
 
 from __future__ import annotations
@@ -48,9 +48,10 @@ _CERTIFICATES: tuple[tuple[str, int, Literal["", "this"]], ...] = (
 
 @dataclass(frozen=True)
 class Kubelet(Resource):
-    """A kubelet at the version in the spec."""
+    """A kubelet with the version and the settings in the spec."""
 
     version: str
+    settings: str
     host: SimulatedHost = field(compare=False, repr=False)
 
     @property
@@ -58,12 +59,13 @@ class Kubelet(Resource):
         return "kubelet"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return () if self.host.version == self.version else (f"~ kubelet {self.host.version} → {self.version}",)
+        same = (self.host.version, self.host.settings) == (self.version, self.settings)
+        return () if same else (f"~ kubelet {self.host.version} → {self.version} {self.settings}",)
 
     async def apply(self, host: Host) -> None:
         with self.host.fleet.restarting(self.host):
             await asyncio.sleep(RESTART_S)
-            self.host.version = self.version
+            self.host.version, self.host.settings = self.version, self.settings
 
 
 @functools.lru_cache(64)
@@ -88,7 +90,7 @@ class SimulatedHost:
     """A simulated host and its agent. It also implements `Desired` for that agent."""
 
     def __init__(self, fleet: SimulatedFleet, name: str, identity: Identity, version: str) -> None:
-        self.fleet, self.name, self.version = fleet, name, version
+        self.fleet, self.name, self.version, self.settings = fleet, name, version, "{}"
         host = Host(fleet.directory / name)
         identity.save(host.path(paths.IDENTITY))
         specs, report = SpecFile(host.path(paths.SPEC)), Report(name, host.root)
@@ -116,7 +118,7 @@ class SimulatedHost:
         )
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
-        return (Kubelet(spec.running.cluster.kubernetes_version, self),)
+        return (Kubelet(spec.running.cluster.kubernetes_version, str(spec.running.cluster.kubelet), self),)
 
     def probes(self, spec: NodeSpec) -> Sequence[Probe]:
         return probes(spec)

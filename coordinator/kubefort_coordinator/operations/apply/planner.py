@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.model import host_files
 from kubefort.model.cluster import RunMode
 from kubefort.model.document import Document
-from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments
+from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments, RolloutOptions
 from kubefort.model.reboot import drain_settings
 
 from kubefort_coordinator.cluster import cordon
@@ -60,13 +60,17 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     if lines:  # last, because they can depend on the other settings, and one that fails must not hold those up
         found.differences += lines
         found.operations.append(("addons", step))
-    _check(found.operations, coordinator)
+    steps = [
+        (name, arguments.applied_to(each) if isinstance(each, RolloutOptions) else each)
+        for name, each in found.operations
+    ]
+    _check(steps, coordinator)
     if file.profile == "cis" != cluster.profile:
         warnings.append(
             "profile: cis rejects new privileged pods outside kube-system, including replacements of running pods; "
             "label each namespace that needs them with pod-security.kubernetes.io/enforce=privileged"
         )
-    return Steps(tuple(found.operations), tuple(found.differences), tuple(warnings))
+    return Steps(tuple(steps), tuple(found.differences), tuple(warnings))
 
 
 def _check(operations: list[tuple[str, Document]], coordinator: Coordinator) -> None:

@@ -1,6 +1,11 @@
-"""The configure operation: change settings on a running cluster. Hosts that restart a component take turns."""
+"""The configure operation: change settings on a running cluster. The hosts get them in a rollout."""
 
 from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import ClassVar, get_args
 
 import msgspec
 from kubefort.config.components import address_problems
@@ -11,32 +16,29 @@ from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import SETTINGS, Cluster, HostKubelet
-from kubefort.model.operation import ConfigureArguments, LabelArguments
+from kubefort.model import host_files
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
+from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
 
+from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.cluster import runtimes, stored_files
-from kubefort_coordinator.cluster.rollout_order import rollout_order
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import Phase
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.operations.node import labels
 from kubefort_coordinator.operations.node.labels import LabelNode
 from kubefort_coordinator.operations.reconfigure import convert, restart
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import WaitForKubeProxy
-from kubefort_coordinator.operations.reconfigure.settings_phases import (
-    AddCertSANs,
-    Reconfigure,
-    RecordSettings,
-    RemoveCoreComponents,
-    RestartWithSettings,
-    WriteFiles,
-    restarted_by,
-)
-from kubefort_coordinator.phases import change
+from kubefort_coordinator.operations.reconfigure.convert_phases import record_run_modes
+from kubefort_coordinator.operations.reconfigure.load_balancer_phases import WaitForKubeProxy, wait_for_sans
+from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.phases.restart import now
+from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
 
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
@@ -45,29 +47,62 @@ ADDONS = frozenset({"kube-proxy", "coredns"})
 
 
 def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
-    """Order all hosts. Hosts on which an earlier change stopped go first, because they may be unhealthy."""
-    members = coordinator.hosts.members()
+    """Order all hosts. Hosts on which an earlier change stopped go first, because they may be unhealthy.
+
+    A return to the recorded settings has no health checks between hosts: the bad ones may still be doing damage.
+    """
+    members, cluster = coordinator.hosts.members(), coordinator.records.require_bootstrapped_cluster().cluster
     unfinished = [host.name for host in members if host.settings or host.fields]
-    hosts = rollout_order(coordinator, (host.name for host in members), first=unfinished)
-    return msgspec.structs.replace(arguments, hosts=hosts)
+    new = with_fields(with_settings(cluster, arguments.components), arguments.fields)
+    if unfinished and not arguments.kubelets and not restarted_by(cluster, new):
+        gate = msgspec.structs.replace(arguments.gate, settle_s=0.0, ignored=get_args(GateName))
+        arguments = msgspec.structs.replace(arguments, gate=gate)
+    return rollout.resolve(arguments, coordinator, [host.name for host in members], first=unfinished)
 
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Record the settings only after the last gate, so that the recorded ones are known to work."""
     arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))  # `begin` records the others
-    recorded = arguments.components or arguments.run_modes or arguments.fields
-    record = RecordSettings(components=arguments.components, run_modes=arguments.run_modes, fields=arguments.fields)
+    components, modes, fields = arguments.components, arguments.run_modes, arguments.fields
+    record = RecordSettings(components=components, run_modes=modes, fields=fields, skipped=arguments.skipped)
     at_once = _without_restart(arguments, coordinator)
-    rolled = [host for host in arguments.hosts if host not in at_once]
-    only_files = arguments == ConfigureArguments(hosts=arguments.hosts, fields={"files": arguments.fields.get("files")})
+    others = components or modes or arguments.cert_sans or arguments.nodes or arguments.kubelets
     return (
         *(LabelNode(name, each) for name, each in arguments.nodes.items()),
         *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
-        *(phase for host in rolled for phase in _restarts(arguments, coordinator, host)),
-        *((WriteFiles(hosts=tuple(at_once), fields=arguments.fields),) if at_once else ()),
-        *((RemoveCoreComponents(fields=arguments.fields),) if arguments.fields.keys() & {"kube_proxy", "dns"} else ()),
-        *((record,) if recorded else ()),
-        *(() if only_files else (ApplyObjects(),)),  # no object describes the files
+        *_rollout(arguments, coordinator, [host for host in arguments.hosts if host not in at_once]),
+        *((WriteFiles(hosts=tuple(at_once), fields=fields),) if at_once else ()),
+        *((RemoveCoreComponents(fields=fields),) if fields.keys() & {"kube_proxy", "dns"} else ()),
+        *((record,) if components or modes or fields else ()),
+        *((ApplyObjects(),) if others or fields.keys() != {"files"} else ()),  # no object describes the files
         *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
+    )
+
+
+def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
+    components, fields, kubelets = arguments.components, arguments.fields, arguments.kubelets
+    requested_at = coordinator.records.require_cluster().restarts
+
+    def step(batch: rollout.Batch) -> Iterator[Phase]:
+        if fields or kubelets:
+            yield Reconfigure(hosts=batch, fields=fields, components=components, kubelets=kubelets)
+            return
+        for name in (name for name in ORDER if name in components):
+            if some := tuple(host for host in batch if name in run_modes(coordinator.publisher.spec(host))):
+                yield RestartWithSettings("", name, requested_at.get(name, ""), components[name], hosts=some)
+
+    def restarts_nothing(name: str) -> bool:
+        host = coordinator.records.require_host(name)
+        return kubelets.get(name, host.kubelet) == host.kubelet and not _restarts(coordinator, host, components, fields)
+
+    def changes(name: str) -> bool:
+        return bool(
+            fields or name in kubelets or components.keys() & run_modes(coordinator.publisher.spec(name)).keys()
+        )
+
+    order = rollout.batches(arguments, coordinator, filter(changes, hosts))
+    return rollout.phases(
+        arguments, coordinator, step, order=order, restarts=_affected(arguments), done=restarts_nothing
     )
 
 
@@ -85,7 +120,7 @@ def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) ->
         return restarted_by(old, with_fields(old, arguments.fields))
 
     common, found = restarted(cluster), dict[str, None]()
-    for name in arguments.hosts:
+    for name in (name for name in arguments.hosts if name not in arguments.skipped):
         host = coordinator.records.require_host(name)
         names = common
         if host.settings or host.fields or host.kubelet != HostKubelet():
@@ -102,20 +137,6 @@ def _affected(arguments: ConfigureArguments) -> set[str]:
     return {*arguments.components, *files, *(name for field in arguments.fields for name in SETTINGS[field].restarts)}
 
 
-def _restarts(arguments: ConfigureArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
-    running, requested_at = run_modes(coordinator.publisher.spec(host)), coordinator.records.require_cluster().restarts
-    if arguments.fields or host in arguments.kubelets:
-        return (
-            *restart.traffic_shift_phases(coordinator, host, _affected(arguments)),
-            Reconfigure(host, arguments.fields, arguments.components, arguments.kubelets.get(host)),
-        )
-    chosen = [name for name in ORDER if name in arguments.components and name in running]
-    return (
-        *restart.traffic_shift_phases(coordinator, host, chosen),
-        *(RestartWithSettings(host, name, requested_at.get(name, ""), arguments.components[name]) for name in chosen),
-    )
-
-
 def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
     changed = with_fields(changed, arguments.fields)
@@ -127,7 +148,7 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.require_bootstrapped_cluster()
     for name, each in arguments.nodes.items():
         labels.check(LabelArguments(name, each), coordinator)
-    coordinator.hosts.require_unpaused(*arguments.hosts)
+    rollout.check(arguments, coordinator)
     changed = _changed(arguments, record.cluster)
     planes = [host.address for host in coordinator.hosts.control_planes()]
     problems = [
@@ -163,7 +184,8 @@ def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[s
     old = coordinator.records.require_cluster().cluster
     new = with_fields(old, arguments.fields)
     modes = {"kube-proxy": (proxy_mode(old), proxy_mode(new)), "CoreDNS": (old.dns, new.dns)}
-    return tuple(
+    rolls = arguments.components or arguments.kubelets or _fields(arguments, "rollout")
+    return (rollout.warnings(arguments, coordinator) if rolls else ()) + tuple(
         f"{name} is deleted before any add-on is installed; install its replacement with an earlier `kfctl apply`"
         for name, (before, after) in modes.items()
         if before != after == "none"
@@ -188,5 +210,225 @@ OPERATION_TYPE = OperationType(
     check=check,
     begin=begin,
     warnings=warnings,
-    ended=change.ended,
+    ended=rollout.ended,
 )
+
+
+@dataclass(frozen=True)
+class AddCertSANs(Phase):
+    """Add SANs to the API server certificates. Existing SANs are kept, because clients may use them."""
+
+    names: tuple[str, ...] = ()
+    name: ClassVar[str] = "add-cert-sans"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Add {', '.join(self.names)} to the API server certificates"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return await wait_for_sans(coordinator, self.names)
+
+
+@dataclass(frozen=True)
+class _ChangeSettings(ChangeHosts):
+    exclusive: ClassVar[bool] = True
+
+    def hint(self, coordinator: Coordinator) -> str:
+        return "to change the settings, or to restore the previous ones, edit cluster.yaml and run `kfctl apply` again"
+
+
+@dataclass(frozen=True)
+class RestartWithSettings(_ChangeSettings):
+    """Restart a component with new settings, unless it already has them. `requested_at` names the restart."""
+
+    component: str = ""
+    requested_at: str = ""
+    settings: ComponentSettings = field(default_factory=ComponentSettings)
+    name: ClassVar[str] = "restart"
+
+    @property
+    def title(self) -> str:
+        return f"Restart {self.component} on {format_names(self.hosts)} with new settings"
+
+    @property
+    def change_id(self) -> str:
+        return f"settings of {self.component}"
+
+    @property
+    def stops_etcd(self) -> bool:
+        return self.component == "etcd"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        cluster, name = coordinator.records.require_cluster().cluster, self.component
+        own, wanted = (with_settings(cluster, each).component(name) for each in (host.settings, {name: self.settings}))
+        if own == wanted:
+            return {}
+        return {
+            "restarts": {**host.restarts, name: self.requested_at},
+            "settings": {**host.settings, name: self.settings},
+        }
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        return await host_health.may_stop(coordinator, host.name, self.component)
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.started(coordinator, name, self.component)
+
+
+def restarted_by(old: Cluster, new: Cluster) -> set[str]:
+    """Return the components that must restart on a host whose settings change from `old` to `new`."""
+    names = {name for name in (*old.components, *new.components) if old.component(name) != new.component(name)}
+    changed = (setting for name, setting in SETTINGS.items() if getattr(old, name) != getattr(new, name))
+    names.update(name for setting in changed for name in setting.restarts)
+    return names.union(*(host_files.users(each, file) for each in (old, new) for file in {*old.files} ^ {*new.files}))
+
+
+def _restarts(
+    coordinator: Coordinator,
+    host: HostRecord,
+    components: Mapping[str, ComponentSettings],
+    fields: Mapping[str, object],
+) -> list[str] | None:
+    """Return the components that the host must restart for these settings, or None if it already has them."""
+    old = cluster_of(coordinator.records.require_cluster().cluster, host)
+    new = with_fields(with_settings(old, components), fields)
+    running = run_modes(coordinator.publisher.spec(host.name))
+    # etcd is last, because preparing it moves the leader.
+    return sorted(restarted_by(old, new) & running.keys(), reverse=True) if new != old else None
+
+
+@dataclass(frozen=True)
+class Reconfigure(_ChangeSettings):
+    """Give hosts new cluster fields and component settings, restart what they affect, and wait until they are healthy.
+
+    They change together, because a flag can name a file that is added or removed by the same change. `kubelets`
+    replaces the hosts' own kubelet settings.
+    """
+
+    fields: Mapping[str, object] = field(default_factory=dict)
+    components: Mapping[str, ComponentSettings] = field(default_factory=dict)
+    kubelets: Mapping[str, HostKubelet] = field(default_factory=dict)
+    name: ClassVar[str] = "reconfigure"
+
+    @property
+    def title(self) -> str:
+        return f"Apply the new settings on {format_names(self.hosts)}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        restarted = _restarts(coordinator, host, self.components, self.fields)
+        own = self.kubelets.get(host.name, host.kubelet)
+        if restarted is None and own == host.kubelet:
+            return {}
+        return {
+            "kubelet": own,
+            "fields": {**host.fields, **self.fields},
+            "settings": {**host.settings, **self.components},
+            "restarts": {**host.restarts, **dict.fromkeys(restarted or (), now(coordinator))},
+        }
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        for name in _restarts(coordinator, host, self.components, self.fields) or ():
+            if blocker := await host_health.may_stop(coordinator, host.name, name):
+                return blocker
+        return ""
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        last = "etcd" if "etcd" in run_modes(coordinator.publisher.spec(name)) else "kubelet"
+        return await host_health.started(coordinator, name, last)
+
+
+@dataclass(frozen=True)
+class WriteFiles(Phase):
+    """Give hosts new `files` all at once, and wait until they have written them. No component restarts."""
+
+    hosts: tuple[str, ...] = ()
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "write-files"
+    _pending: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
+
+    @property
+    def title(self) -> str:
+        return f"Write the files on {self.hosts[0] if len(self.hosts) == 1 else f'{len(self.hosts)} hosts'}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        pending = self._pending
+        if not pending:
+            with coordinator.publisher.transaction():
+                for host in map(coordinator.records.require_host, self.hosts):
+                    coordinator.publisher.update_host(host.name, fields={**host.fields, **self.fields})
+            pending.extend(reversed(self.hosts))
+        while pending:  # every status report runs this, so it must not look at all hosts
+            if wait := host_health.not_converged(coordinator, pending[-1]):
+                return Wait(wait)
+            pending.pop()
+        return DONE
+
+
+@dataclass(frozen=True)
+class RemoveCoreComponents(Phase):
+    """Delete the add-ons that `fields` turn off. Run before they are recorded: afterwards an add-on is the operator's.
+
+    The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that a listed
+    add-on has taken over.
+    """
+
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "remove-addons"
+
+    @property
+    def title(self) -> str:
+        return "Remove the add-ons that are turned off"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        old = coordinator.records.require_cluster().cluster
+        new = with_fields(old, self.fields)
+        doomed = []
+        if proxy_mode(old) != "none" and proxy_mode(new) == "none":
+            doomed += [
+                ("DaemonSet", "kube-proxy", "kube-system", "apps/v1"),
+                ("ConfigMap", "kube-proxy", "kube-system", "v1"),
+            ]
+        if old.dns != "none" and new.dns == "none":
+            doomed += [("Deployment", "coredns", "kube-system", "apps/v1")]
+        refs = (ref for each in coordinator.records.addons() for ref in each.objects)
+        taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
+        for each in (each for each in doomed if each not in taken):
+            await coordinator.kubernetes().delete(*each)
+        return DONE
+
+
+@dataclass(frozen=True)
+class RecordSettings(Phase):
+    """Store the rolled-out settings as the cluster's settings, so that hosts that join later get them too.
+
+    A `skipped` host that would need a restart keeps its old settings, until the next `kfctl apply`.
+    """
+
+    components: Mapping[str, ComponentSettings] = field(default_factory=dict)
+    run_modes: Mapping[str, RunMode] = field(default_factory=dict)
+    fields: Mapping[str, object] = field(default_factory=dict)
+    skipped: tuple[str, ...] = ()
+    name: ClassVar[str] = "record-settings"
+
+    @property
+    def title(self) -> str:
+        return f"Record the settings of {', '.join(dict.fromkeys((*self.components, *self.run_modes, *self.fields)))}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.publisher.transaction():
+            cluster = coordinator.records.require_cluster().cluster
+            for host in coordinator.records.hosts():
+                settings = {name: own for name, own in host.settings.items() if name not in self.components}
+                fields = {name: own for name, own in host.fields.items() if name not in self.fields}
+                if host.name in self.skipped and _restarts(coordinator, host, self.components, self.fields):
+                    old = cluster_of(cluster, host)
+                    settings |= {name: old.component(name) for name in self.components}
+                    fields |= {name: json.loads(msgspec.json.encode(getattr(old, name))) for name in self.fields}
+                coordinator.publisher.update_host(host.name, settings=settings, fields=fields)
+            coordinator.publisher.update_cluster(
+                cluster=with_fields(with_settings(cluster, self.components), self.fields)
+            )
+            record_run_modes(coordinator, self.run_modes)
+        stored_files.prune(coordinator)
+        return DONE

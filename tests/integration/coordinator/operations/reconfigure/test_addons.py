@@ -22,7 +22,7 @@ from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.cluster.addons import charts, drift
-from kubefort_coordinator.operations.reconfigure.settings_phases import RemoveCoreComponents
+from kubefort_coordinator.operations.reconfigure.settings import RemoveCoreComponents
 from kubefort_coordinator.phases import addons as phases
 from kubefort_coordinator.state.records.addons import AddonRecord, Release
 from msgspec.structs import replace
