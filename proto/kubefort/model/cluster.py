@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NamedTuple, get_type_hints
 
 from kubefort.model.addons import POD_NETWORK, Addon
 from kubefort.model.document import Document
+from kubefort.model.rollout_defaults import MAX_UNAVAILABLE, REBOOT_TIMEOUT_S
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
 
@@ -176,11 +177,11 @@ class RebootSchedule(Document, frozen=True):
     Without any, the schedule is off."""
     update: bool = False
     """Drain each host once per window and update its packages, before deciding whether to reboot it."""
-    max_unavailable: int | str = 1
+    max_unavailable: int | str = int(MAX_UNAVAILABLE)
     """Number or percentage of workers to reboot at the same time."""
     delete_emptydir_data: bool = False
     """Also evict pods that use emptyDir volumes, which deletes that data."""
-    reboot_timeout_minutes: int = 20
+    reboot_timeout_minutes: int = int(REBOOT_TIMEOUT_S / 60)
     """How long a host may take to return, and then to become healthy."""
 
 

@@ -11,7 +11,7 @@ from typing import Any
 from kubefort.config import addon_files, manifests
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry
-from kubefort.model.operation import BootstrapArguments, OperationState
+from kubefort.model.operation import BootstrapArguments, GateSettings, OperationState
 from kubefort.model.status import Event
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
@@ -20,6 +20,7 @@ from kubefort_coordinator.api.transport.limits import Limits
 from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.world import LONG, Host, World
 
+QUICK_GATE = GateSettings(settle_s=0.0)
 CONTROL_PLANES = ("cp-1", "cp-2", "cp-3")
 ENTRIES = (
     *(HostEntry(name, "control-plane") for name in CONTROL_PLANES),

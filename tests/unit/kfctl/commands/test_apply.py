@@ -33,10 +33,12 @@ def test_plan_and_dry_run_show_the_same_plan(kfctl: Kfctl, fake: FakeCoordinator
 
 def test_apply_sends_the_file_once_and_follows_the_operation(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
     fake.plan, fake.states = Plan((operation(),)), [operation("succeeded")]
-    done = kfctl("apply", "-f", file, "-o", "json")
+    done = kfctl("apply", "-f", file, "--max-unavailable=10%", "-o", "json")
     (request,) = fake.requests("StartPlan")
     assert (done.exit_code, request.kind, request.dry_run) == (0, "apply", False)
-    assert document.decode(request.arguments, ApplyArguments, "arguments") == ApplyArguments(file, CONTENT)
+    assert document.decode(request.arguments, ApplyArguments, "arguments") == ApplyArguments(
+        file, CONTENT, max_unavailable="10%"
+    )
     assert [request.id for request in fake.requests("WatchOperation")] == ["op-1"]
     assert json.loads(done.stdout.splitlines()[-1])["status"] == "applied"
 

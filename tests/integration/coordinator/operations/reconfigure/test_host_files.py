@@ -15,7 +15,7 @@ from kubefort.model.operation import ApplyArguments, ConfigureArguments
 from kubefort_coordinator.cluster import stored_files
 from kubefort_coordinator.operations.apply import planner
 
-from tests.support.coordinator.running import CONTROL_PLANES, Running
+from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
 
 POLICY = "/etc/kubernetes/audit.yaml"
 MOTD = {"path": "/etc/motd", "source": "file", "allHosts": True}
@@ -37,7 +37,7 @@ def plan(running: Running, content: bytes, **settings: Any) -> tuple[tuple[str, 
 
 async def apply(running: Running, content: bytes, **settings: Any) -> None:
     for kind, arguments in plan(running, content, **settings):
-        ended = await running.end((await running.start(kind, arguments)).id)
+        ended = await running.end((await running.start(kind, msgspec.structs.replace(arguments, gate=QUICK_GATE))).id)
         assert (ended.status, ended.error) == ("succeeded", "")
     assert plan(running, content, **settings) == ()
 
@@ -130,7 +130,8 @@ async def test_only_hosts_that_restart_a_component_for_a_file_take_turns(running
     await running.bootstrap()
     await apply(running, b"SECRET-1", **AUDIT)
     await apply(running, b"SECRET-2", **AUDIT)
-    planes = [("reconfigure", name) for name in CONTROL_PLANES]
+    gate = ("gate", "")
+    planes = [("record-health", ""), *(each for name in CONTROL_PLANES for each in (("reconfigure", name), gate))]
     assert phases(running) == [*planes, ("write-files", ""), ("record-settings", "")]
     await apply(running, b"SECRET-3", files=[{**MOTD, "components": ["kubelet"]}, {"path": POLICY, "source": "file"}])
-    assert phases(running) == [*planes, ("reconfigure", "w-1"), ("record-settings", "")]
+    assert phases(running) == [*planes, ("reconfigure", "w-1"), gate, ("record-settings", "")]

@@ -17,7 +17,7 @@ from kubefort_coordinator.engine.phase import Done
 from kubefort_coordinator.operations.apply.diff import changes
 from kubefort_coordinator.operations.lifecycle.adopt import KeepKubeletSettings
 
-from tests.support.coordinator.running import Running
+from tests.support.coordinator.running import QUICK_GATE, Running
 
 
 async def apply(running: Running, **settings: Any) -> list[str]:
@@ -27,7 +27,7 @@ async def apply(running: Running, **settings: Any) -> list[str]:
     content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
     file, named = loader.parse(content, "file", cluster)[0], loader.explicit_settings(content, "file")
     ((kind, arguments),) = changes(cluster, "sqlite", coordinator.hosts.members(), file, named).operations
-    ended = await running.end((await running.start(kind, arguments)).id)
+    ended = await running.end((await running.start(kind, msgspec.structs.replace(arguments, gate=QUICK_GATE))).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     return [phase.host for phase in ended.phases if phase.name == "reconfigure"]
 

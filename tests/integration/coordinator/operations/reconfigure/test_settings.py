@@ -11,7 +11,7 @@ from kubefort.model.operation import ConfigureArguments, NodeChange
 from kubefort_coordinator.operations.reconfigure import load_balancer_phases
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, Running, arguments
+from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running, arguments
 
 ALL = (*CONTROL_PLANES, "w-1")
 VERBOSE = ComponentSettings(extra_args={"v": "4"})
@@ -35,7 +35,7 @@ async def test_settings_roll_out_host_by_host_and_are_then_recorded(running: Run
             seen.append(flags(running, "kube-apiserver"))
 
     coordinator.publisher.update_host = spy  # type: ignore[method-assign]
-    wanted = ConfigureArguments(components={"kube-apiserver": VERBOSE})
+    wanted = ConfigureArguments(components={"kube-apiserver": VERBOSE}, gate=QUICK_GATE)
     ended = await running.end((await running.start("configure", wanted)).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert seen == [["4", "", ""], ["4", "4", ""], ["4", "4", "4"]]
@@ -51,7 +51,7 @@ async def test_interrupted_change_is_reverted_only_on_affected_hosts(running: Ru
     coordinator = running.world.coordinator
     coordinator.publisher.update_host("cp-2", settings={"etcd": VERBOSE})
     assert coordinator.publisher.spec("cp-2").cluster.component("etcd").extra_args == {"v": "4"}
-    before = ConfigureArguments(components={"etcd": ComponentSettings()})
+    before = ConfigureArguments(components={"etcd": ComponentSettings()}, gate=QUICK_GATE)
     assert (await running.end((await running.start("configure", before)).id)).status == "succeeded"
     assert flags(running, "etcd") == ["", "", ""]
     assert ["etcd" in coordinator.publisher.spec(name).restarts for name in CONTROL_PLANES] == [False, True, False]
@@ -61,7 +61,7 @@ async def test_interrupted_change_is_reverted_only_on_affected_hosts(running: Ru
 async def test_kubelet_settings_reach_workers(running: Running) -> None:
     await running.bootstrap()
     ended = await running.end(
-        (await running.start("configure", ConfigureArguments(components={"kubelet": VERBOSE}))).id
+        (await running.start("configure", ConfigureArguments(components={"kubelet": VERBOSE}, gate=QUICK_GATE))).id
     )
     assert ended.status == "succeeded"
     assert [phase.host for phase in ended.phases if phase.name == "restart"] == [*ALL]
@@ -152,7 +152,7 @@ async def test_configure_survives_a_crash_at_every_journal_entry(running: Runnin
     world.patch = killer.patch(running.fakes)
     await world.start()
     components = {"etcd": VERBOSE, "kube-scheduler": VERBOSE}
-    id = (await running.start("configure", ConfigureArguments(components=components))).id
+    id = (await running.start("configure", ConfigureArguments(components=components, gate=QUICK_GATE))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert flags(running, "etcd") == flags(running, "kube-scheduler") == ["4"] * 3
