@@ -72,7 +72,7 @@ def machine_id() -> str:
 
 def hostname() -> str:
     """Return this host's name, which becomes the node name. Raises InvalidInput if Kubernetes would reject it."""
-    return check_host_name(socket.gethostname())
+    return check_host_name(_read("/proc/sys/kernel/hostname") or socket.gethostname())
 
 
 def source_address(towards: str = "") -> str:
