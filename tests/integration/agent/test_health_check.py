@@ -150,7 +150,7 @@ async def test_a_host_without_a_route_to_services_reports_a_warning() -> None:
         "import asyncio, pathlib; from kubefort.model.cluster import Cluster;"
         "from kubefort_agent.reconcile.servicecheck import GracePeriods, check_services;"
         "found = asyncio.run(check_services(Cluster('v1.34.3'), pathlib.Path(), GracePeriods()));"
-        "print(*[(c.name, c.severity) for c in found])"
+        "print(*[(str(c.name), c.severity) for c in found])"
     )
     assert (await run("unshare", "--net", sys.executable, "-c", code)).stdout == "('NoRouteToServices', 'warning')\n"
 
