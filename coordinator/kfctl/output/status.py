@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kubefort.diagnosis.cluster import findings, healthy, newest_snapshot
 from kubefort.diagnosis.vip import holders, is_holder_unknown
-from kubefort.model.fleet import STATES, Row, row_of, with_problems
+from kubefort.model.fleet import STATES
 from kubefort.model.health import ClusterHealth, Problem
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import FleetSummary, HostOverview, Overview
@@ -88,19 +88,13 @@ def coverage(health: ClusterHealth) -> str:
     return f"{health.answered} hosts just now; the other results are up to {duration(health.max_age)} old"
 
 
-def _rows(overview: Overview) -> list[Row]:
-    return [row_of(host, overview.time) for host in overview.hosts]
-
-
 def hosts(overview: Overview, *, boots: bool = False) -> str:
     """Return the table of hosts. With `boots`, add the kernel, the uptime and whether a reboot is required."""
     rows: list[tuple[str, ...]] = [("HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD")]
-    states = {row.name: row.state for row in with_problems(_rows(overview), overview.health)}
     for host in overview.hosts:
         seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
         version = host.status.version if host.status else ""
-        state = states[host.name]
-        rows.append((host.name, host.role, host.address, host.stage, state, seen, version, _containerd(host)))
+        rows.append((host.name, host.role, host.address, host.stage, host.state, seen, version, _containerd(host)))
     if boots:
         added = (("KERNEL", "UPTIME", "REBOOT"), *map(_boot, overview.hosts))
         rows = [(*row, *more) for row, more in zip(rows, added, strict=True)]

@@ -1,14 +1,13 @@
-"""Format the virtual IP status that the hosts report, as text and as a JSON document. Does no I/O."""
+"""Format `kfctl vip status`: the virtual IP and the Service addresses, as text and as JSON. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from kubefort.diagnosis.vip import Member, conflicting_routers, holders, members
-from kubefort.model.overview import Overview
+from kubefort.model.overview import Overview, ServiceAddressOverview
 from kubefort.model.vip import VipStatus
 
-from kfctl.output import service_addresses
 from kfctl.output.formatting import columns, duration
 
 
@@ -23,13 +22,13 @@ def document(overview: Overview) -> dict[str, object]:
             {"name": each.name, "connected": each.connected, "clockOffset": each.clock, "status": each.status}
             for each in members(overview)
         ],
-        "services": service_addresses.document(overview),
+        "services": _service_entries(overview),
     }
 
 
 def page(overview: Overview) -> str:
     """Return the text that `kfctl vip status` prints."""
-    return "\n\n".join(filter(None, (_virtual_ip(overview), service_addresses.page(overview))))
+    return "\n\n".join(filter(None, (_virtual_ip(overview), _service_addresses(overview))))
 
 
 def _virtual_ip(overview: Overview) -> str:
@@ -126,3 +125,54 @@ def _notes(member: Member) -> Iterator[str]:
     yield from (f"{member.name}: {warning}" for warning in status.warnings)
     if status.draining:
         yield f"{member.name}: {status.draining} connections opened before the virtual IP moved"
+
+
+def _backups(entry: ServiceAddressOverview) -> tuple[str, ...]:
+    return tuple(name for name in entry.candidates if name not in entry.holders)
+
+
+def _service_entries(overview: Overview) -> list[dict[str, object]]:
+    """Return the Service addresses for JSON. `holder` is empty unless exactly one host reports holding the address."""
+    return [
+        {
+            "address": each.address,
+            "service": each.service,
+            "holder": each.holders[0] if len(each.holders) == 1 else "",
+            "holders": each.holders,
+            "backups": _backups(each),
+            "draining": each.draining,
+            "externalTrafficPolicy": "Local" if each.local else "Cluster",
+        }
+        for each in overview.service_addresses
+    ]
+
+
+def _service_addresses(overview: Overview) -> str:
+    """Return the table of addresses and their problems, or "" if the cluster has no pool."""
+    pool = overview.cluster.service_load_balancer if overview.cluster else None
+    if pool is None:
+        return ""
+    in_use = {each.address for each in overview.service_addresses}
+    parts = [columns([("Service addresses", f"{', '.join(pool.addresses)} ({len(in_use)} in use)")])]
+    disconnected = {host.name for host in overview.hosts if not host.connected}
+    rows = [
+        (
+            each.address,
+            each.service,
+            ",".join(each.holders) or ("unknown" if disconnected.intersection(each.candidates) else "none"),
+            ",".join(_backups(each)) or "-",
+            "Local" if each.local else "Cluster",
+            ",".join(each.draining) or "-",
+        )
+        for each in overview.service_addresses
+    ]
+    if rows:
+        parts.append(columns([("ADDRESS", "SERVICE", "HOLDER", "BACKUPS", "POLICY", "DRAINING"), *rows]))
+    notes = [f"  {each.message}" for each in overview.service_problems]
+    for host in overview.hosts:
+        if host.connected and host.status is not None and (status := host.status.service_addresses) is not None:
+            notes += (f"  {host.name}: {each}" for each in status.warnings)
+            notes += (f"  {host.name}: receives no advertisements from {each}" for each in status.silent_peers)
+    if notes:
+        parts.append("\n".join(("Warnings:", *notes)))
+    return "\n\n".join(parts)

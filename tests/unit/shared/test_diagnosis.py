@@ -6,6 +6,7 @@ from kfctl.output.status import page
 from kubefort.diagnosis.cluster import findings
 from kubefort.diagnosis.hosts import unhealthy
 from kubefort.model.cluster import Cluster, EtcdSnapshots
+from kubefort.model.fleet import queried
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.status import Check, Condition, Facts, Pending
@@ -118,7 +119,7 @@ def test_a_paused_host_is_a_warning_with_the_time_left(until: float, what: list[
     )
     seen = overview(msgspec.structs.replace(differs, paused_until=until), vip=False)
     assert summaries(seen) == [f"warning w1: the host is {each}" for each in what]
-    assert ("w1    worker  10.0.0.1  node   Paused" in page(seen)) == bool(what)
+    assert ("w1    worker  10.0.0.1  node   Paused" in page(queried(seen))) == bool(what)
     assert [(found.detail, found.command) for found in findings(seen)] == [(why, "kfctl node unpause w1") for _ in what]
 
 

@@ -1,11 +1,15 @@
-"""Collect the samples of the coordinator and the cluster. Only memory and the local database are read."""
+"""Collect the samples of the coordinator and the cluster, and render them in the Prometheus text format.
+
+Only memory and local files are read, a batch at a time, so that no step is long or needs much memory.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 import kubefort
@@ -18,13 +22,15 @@ from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.system import paths
 from msgspec.structs import replace
+from prometheus_client import ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.metrics_core import Metric as Family
 
 from kubefort_coordinator.cluster import fleet_view
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.metrics import catalog, hosts
-from kubefort_coordinator.daemon.metrics.catalog import Sample
-from kubefort_coordinator.daemon.metrics.page import Page
+from kubefort_coordinator.daemon.metrics.catalog import Metric, Sample
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.engine import journal
 from kubefort_coordinator.state.records import ClusterRecord, OperationRecord
@@ -36,6 +42,41 @@ STOPPED_CHECKED = 10
 
 _VERSIONS = hosts.Versions()
 _ADDRESS_FAULTS = (Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD_TWICE, Reason.ADDRESS_CONFLICT, Reason.POOL_EXHAUSTED)
+
+
+@dataclass
+class _Collector:
+    family: Family
+
+    def collect(self) -> Iterable[Family]:
+        return (self.family,)
+
+
+class Page:
+    """A response in pieces. The format requires that the samples of a metric are adjacent, under one header."""
+
+    def __init__(self) -> None:
+        self._pieces: dict[Metric, list[bytes]] = {}
+
+    def add(self, samples: Iterable[Sample]) -> Page:
+        families: dict[Metric, CounterMetricFamily | GaugeMetricFamily] = {}
+        for metric, value, labels in samples:
+            if metric not in families:
+                kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+                families[metric] = kind(metric.name, metric.help, labels=metric.labels)
+            families[metric].add_metric(labels, value)
+        for metric, family in families.items():
+            text, pieces = generate_latest(_Collector(family)), self._pieces.setdefault(metric, [])
+            pieces.append(text.split(b"\n", 2)[2] if pieces else text)  # without the lines HELP and TYPE
+        return self
+
+    def pieces(self) -> list[bytes]:
+        return [piece for pieces in self._pieces.values() for piece in pieces]
+
+
+def process() -> bytes:
+    """Return the standard metrics of this process."""
+    return generate_latest(ProcessCollector(registry=None))
 
 
 def own(directory: Path, server: Server | None, client_expiry: float) -> Iterator[Sample]:

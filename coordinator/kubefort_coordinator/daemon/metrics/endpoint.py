@@ -154,7 +154,7 @@ class Endpoint:
         writer.write(exchange.send(h11.EndOfMessage()))
 
     async def _render(self, client_expiry: float) -> list[bytes]:
-        from kubefort_coordinator.daemon.metrics import collect, page  # prometheus_client, only if someone scrapes
+        from kubefort_coordinator.daemon.metrics import collect  # prometheus_client, only if someone scrapes
 
         fleet: list[bytes] = []
         async with self._turn:
@@ -165,7 +165,7 @@ class Endpoint:
                     asyncio.get_running_loop().call_later(reuse_s, self._forget)
                 fleet = self._recent[1] if self._election.serving is coordinator else []
         own = collect.own(self._election.directory, self._election.server, client_expiry)
-        return [page.process(), *page.Page().add(own).pieces(), *fleet]
+        return [collect.process(), *collect.Page().add(own).pieces(), *fleet]
 
     def _forget(self) -> None:
         self._recent = None

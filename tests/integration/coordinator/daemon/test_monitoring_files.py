@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 import yaml
-from kubefort_coordinator.daemon.metrics import catalog, page
+from kubefort_coordinator.daemon.metrics import catalog, collect
 
 from tests.support.paths import REPOSITORY
 from tests.support.servers.prometheus import DASHBOARD, RULES, dashboard_queries, promtool
@@ -43,7 +43,7 @@ def test_queries_parse_and_use_only_metrics_and_labels_that_exist(tmp_path: Path
     (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "dashboard", "rules": rules}]}))
     promtool("check", "rules", tmp_path / "rules.yml")
     labels = {each.name: {*each.labels} for each in catalog.ALL}
-    labels |= {name: set() for name in re.findall(r"^process_\w+", page.process().decode(), re.MULTILINE)}
+    labels |= {name: set() for name in re.findall(r"^process_\w+", collect.process().decode(), re.MULTILINE)}
     labels |= {each["record"]: {"host", "problem"} for each in ALL_RULES if "record" in each}
     labels |= {"up": set(), "ALERTS": {"alertname", "alertstate"}}
     for query in (*queries, *(each["expr"] for each in ALL_RULES)):
@@ -61,5 +61,5 @@ def test_the_reference_lists_every_metric_and_promtool_accepts_it() -> None:
         f"| `{each.name}` | {each.kind} | {', '.join(f'`{label}`' for label in each.labels)} | {each.help} |"
         for each in catalog.ALL
     ]
-    text = b"".join(page.Page().add((each, 1, each.labels) for each in catalog.ALL).pieces())
+    text = b"".join(collect.Page().add((each, 1, each.labels) for each in catalog.ALL).pieces())
     promtool("check", "metrics", stdin=text.decode())

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from kfctl.output import service_addresses
+from kfctl.output import vip
 from kubefort.diagnosis.cluster import findings, healthy
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import VirtualIP
@@ -256,8 +256,10 @@ async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, A
     found = [each.reason for each in findings(seen) if each.reason.startswith("Address")]
     assert found == ([reason] if reason else [])
     assert healthy(seen.service_problems) == (not reason)
-    assert service_addresses.document(seen)[0]["holder"] == ("" if reason else "w1")
-    assert WEB in service_addresses.page(seen)
+    services = vip.document(seen)["services"]
+    assert isinstance(services, list)
+    assert services[0]["holder"] == ("" if reason else "w1")
+    assert WEB in vip.page(seen)
 
 
 async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinator: Coordinator) -> None:
