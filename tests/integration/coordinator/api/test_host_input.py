@@ -115,6 +115,9 @@ async def test_oversized_status_ends_the_session_and_is_not_kept(world: World) -
     large = NodeStatus(1, True, host.facts, version="x" * bounds.MAX_STATUS_BYTES)
     async with session(host) as call:
         await call.write(wire.ConnectRequest(status=document.encode(large)))
+        with contextlib.suppress(grpc.aio.AioRpcError):  # the code arrives after all messages, such as the routes
+            while await call.read():
+                pass
         assert await call.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert (await seen(world)).hosts[0].status is None
 
