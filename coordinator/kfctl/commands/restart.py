@@ -32,17 +32,25 @@ if TYPE_CHECKING:
     metavar="HOST",
     help="Restart only on this host. Can be repeated. Defaults to all hosts that run the component.",
 )
+@rollout_options
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
 def command(
-    context: click.Context, component: str, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output
+    context: click.Context,
+    component: str,
+    hosts: tuple[str, ...],
+    rollout: RolloutOptions,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
 ) -> None:
-    """Restart a component on one host at a time.
+    """Restart a component in a rollout.
 
-    The next host starts when the component is healthy on the previous one. If the restart would interrupt API clients,
-    the virtual IP moves to another host first. An etcd member is not stopped if etcd would lose quorum.
+    Control-plane hosts go first, one at a time, and then the workers in batches. The next hosts start when the
+    component is healthy and the cluster is no worse than at the start. If the restart would interrupt API clients, the
+    virtual IP moves to another host first. An etcd member is not stopped if etcd would lose quorum.
 
     COMPONENT is one of etcd, kube-apiserver, kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet,
     containerd or kubefort-vip.
@@ -55,12 +63,15 @@ def command(
       kfctl restart kube-apiserver
       # Restart the kubelet on w1
       kfctl restart kubelet --host w1
+      # Restart all kubelets, a tenth of the workers at a time
+      kfctl restart kubelet --max-unavailable 10%
     """
     from kubefort.model.operation import RestartArguments
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "restart", RestartArguments(component, hosts), timeout, dry_run, output))
+    arguments = rollout.applied_to(RestartArguments(component, hosts=hosts))
+    run(perform(config_of(context), "restart", arguments, timeout, dry_run, output))
 
 
 @click.command()

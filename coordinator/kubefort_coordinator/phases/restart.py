@@ -8,9 +8,10 @@ from typing import ClassVar
 
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Outcome, Phase, Wait, wait_for_all
-
-POLL_INTERVAL_S = 1.0
+from kubefort_coordinator.phases.change import ChangeHosts
+from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.state.records.changes import HostChanges
+from kubefort_coordinator.util.text import format_names
 
 
 def now(coordinator: Coordinator) -> str:
@@ -19,24 +20,26 @@ def now(coordinator: Coordinator) -> str:
 
 
 @dataclass(frozen=True)
-class Restart(Phase):
-    """Restart a component on a host, once per `requested_at`, and wait until it is healthy."""
+class Restart(ChangeHosts):
+    """Restart a component on each host, once per `requested_at`, and wait until it is healthy."""
 
     component: str = ""
     requested_at: str = ""
     name: ClassVar[str] = "restart"
     deadline: ClassVar[float] = 600.0
     exclusive: ClassVar[bool] = True
+    reverts: ClassVar[bool] = False
 
     @property
     def title(self) -> str:
-        return f"Restart {self.component} on {self.host}"
+        return f"Restart {self.component} on {format_names(self.hosts)}"
 
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        host = coordinator.records.require_host(self.host)
-        if host.restarts.get(self.component) != self.requested_at:
-            blocker = await host_health.may_stop(coordinator, self.host, self.component)
-            if blocker:
-                return Wait(blocker, POLL_INTERVAL_S)
-            coordinator.publisher.update_host(self.host, restarts={**host.restarts, self.component: self.requested_at})
-        return wait_for_all([await host_health.started(coordinator, self.host, self.component)], POLL_INTERVAL_S)
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        restarts = {**host.restarts, self.component: self.requested_at}
+        return {} if restarts == host.restarts else {"restarts": restarts}
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        return await host_health.may_stop(coordinator, host.name, self.component)
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.started(coordinator, name, self.component)

@@ -124,11 +124,10 @@ class ConvertArguments(Document, frozen=True):
     cluster_wide: bool = False
 
 
-class RestartArguments(Document, frozen=True):
-    """Restart a component, one host at a time. Empty `hosts` means every host that runs it."""
+class RestartArguments(RolloutOptions, frozen=True):
+    """Restart a component. Empty `hosts` means every host that runs it."""
 
     component: str
-    hosts: tuple[str, ...] = ()
 
 
 class NodeChange(Document, frozen=True):

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.names import BALANCERS
-from kubefort.kubeadm.run_modes import VIP, require_run_mode, run_modes
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import RestartArguments
 
-from kubefort_coordinator.cluster import vip
-from kubefort_coordinator.cluster.rollout_order import rollout_order
+from kubefort_coordinator import rollout
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.reconfigure.convert import SERVING
 from kubefort_coordinator.phases.restart import Restart, now
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
-
-USED = SERVING | {*BALANCERS, VIP}
-"""Components whose restart on the virtual IP's holder interrupts clients."""
+from kubefort_coordinator.rollout.plan import SERVING
+from kubefort_coordinator.util.text import format_names
 
 
 def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
@@ -33,22 +29,22 @@ def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArg
         if not hosts:
             known = dict.fromkeys(name for components in running.values() for name in components)
             raise InvalidInput(f"no host runs {component}", f"choose from {', '.join(known)}; for pods, use kubectl")
-    return RestartArguments(component, rollout_order(coordinator, hosts))
+    return rollout.resolve(arguments, coordinator, hosts)
 
 
 def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     component = arguments.component
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")
-    return tuple(
-        phase
-        for host in arguments.hosts
-        for phase in (*traffic_shift_phases(coordinator, host, [component]), Restart(host, component, requested_at))
-    )
+
+    def step(batch: rollout.Batch) -> list[Phase]:
+        return [Restart(hosts=batch, component=component, requested_at=requested_at)]
+
+    return rollout.phases(arguments, coordinator, step, restarts=[component])
 
 
 def traffic_shift_phases(coordinator: Coordinator, host: str, components: Iterable[str]) -> tuple[Phase, ...]:
     """Return the phases that shift API traffic away from the host, if restarting the components requires it."""
-    used = USED & {*components} and coordinator.records.require_host(host).role == CONTROL_PLANE
+    used = SERVING & {*components} and coordinator.records.require_host(host).role == CONTROL_PLANE
     return shift_traffic_phases(coordinator, host) if used else ()
 
 
@@ -63,9 +59,7 @@ def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
     coordinator.records.require_bootstrapped_cluster()
     for name in arguments.hosts:
         require_run_mode(coordinator.publisher.spec(name), arguments.component)
-        if not coordinator.records.require_host(name).joined:
-            raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to check its state")
-    coordinator.hosts.require_unpaused(*arguments.hosts)
+    rollout.check(arguments, coordinator)
     if arguments.component == "kubefort-agent":
         raise InvalidInput(
             "the agent cannot restart itself",
@@ -76,11 +70,12 @@ def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="restart",
     arguments=RestartArguments,
-    title=lambda arguments: f"Restart {arguments.component} on {', '.join(arguments.hosts)}",
+    title=lambda arguments: f"Restart {arguments.component} on {format_names(arguments.hosts)}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
     resolve=resolve,
     check=check,
     begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
-    ended=vip.clear_preferences,
+    warnings=rollout.warnings,
+    ended=rollout.ended,
 )

@@ -68,7 +68,7 @@ async def test_second_agent_is_an_error_until_the_host_is_revoked(running: Runni
     host.reports = False
     copy_of(host).start()
     await world.until(lambda: is_contested(world))
-    restart = await running.start("restart", RestartArguments("kubelet", ("w-1",)))
+    restart = await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))
     async with world.control() as stub:
         async for answer in stub.WatchOperation(control_pb2.WatchOperationRequest(id=restart.id), timeout=LONG):
             if b"kfctl node revoke w-1" in answer.operation:

@@ -294,7 +294,7 @@ async def test_forced_reset_aborts_a_rollout_that_the_host_stalls(running: Runni
     running.world.host_named("w-1").reports = False
     if repeated:
         runner.abort(runner.begin("reset", forced).id)
-    stalled = await running.start("restart", RestartArguments("kubelet", ("w-1",)))
+    stalled = await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))
     assert isinstance(await error_of(running.start("reset", ResetArguments("w-1"))), Refused)
     assert (await running.end((await running.start("reset", forced)).id)).status == "succeeded"
     assert runner.state(stalled.id).status == "aborted"

@@ -69,7 +69,7 @@ PAUSED = r"cp-2: paused until .* UTC\n.*`kfctl node unpause cp-2`"
     ("kind", "arguments"),
     [
         ("convert", ConvertArguments(("etcd",), "docker", CONTROL_PLANES, cluster_wide=True)),
-        ("restart", RestartArguments("etcd", CONTROL_PLANES)),
+        ("restart", RestartArguments("etcd", hosts=CONTROL_PLANES)),
         ("load-balancer", LoadBalancerArguments("local", "none")),
     ],
 )
@@ -78,7 +78,7 @@ async def test_operation_that_needs_a_paused_host_is_refused(running: Running, k
     await pause(running, "cp-2", 600.0)
     with pytest.raises(grpc.aio.AioRpcError, match=PAUSED):
         await running.start(kind, arguments)
-    others = RestartArguments("etcd", ("cp-1", "cp-3"))
+    others = RestartArguments("etcd", hosts=("cp-1", "cp-3"))
     assert (await running.end((await running.start("restart", others)).id)).status == "succeeded"
 
 
@@ -95,7 +95,7 @@ async def test_running_operation_fails_before_it_changes_a_paused_host(running: 
             update("cp-2", paused_until=coordinator.clock() + 600)
 
     coordinator.publisher.update_host = pausing  # type: ignore[method-assign]
-    ended = await running.end((await running.start("restart", RestartArguments("etcd", CONTROL_PLANES))).id)
+    ended = await running.end((await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES))).id)
     assert (ended.status, "cp-2: paused" in ended.error) == ("failed", True)
     assert [phase.status for phase in ended.phases] == ["done", "failed", "pending"]
     assert "etcd" not in coordinator.publisher.spec("cp-2").restarts

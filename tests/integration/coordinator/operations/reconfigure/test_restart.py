@@ -32,13 +32,13 @@ async def test_restart_is_rolling_and_repeatable(running: Running) -> None:
 
     coordinator.publisher.update_host = spy  # type: ignore[method-assign]
     running.fakes.etcd.log.clear()
-    first = await running.end((await running.start("restart", RestartArguments("etcd", CONTROL_PLANES))).id)
+    first = await running.end((await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES))).id)
     assert (first.status, first.error) == ("succeeded", "")
     assert order == [*CONTROL_PLANES]
     assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
     (requested_at,) = {*restart_times(running, "etcd")}
     coordinator.clock = lambda: 2e9
-    second = await running.end((await running.start("restart", RestartArguments("etcd", CONTROL_PLANES))).id)
+    second = await running.end((await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES))).id)
     assert (second.status, second.id != first.id) == ("succeeded", True)
     assert {*restart_times(running, "etcd")} == {"2033-05-18T03:33:20Z"} != {requested_at}
 
@@ -47,7 +47,7 @@ async def test_restart_waits_if_etcd_would_lose_quorum(running: Running) -> None
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     runner = running.world.server.runner
-    id = (await running.start("restart", RestartArguments("etcd", ("cp-1",)))).id
+    id = (await running.start("restart", RestartArguments("etcd", hosts=("cp-1",)))).id
     await running.world.until(lambda: "2 are needed" in runner.state(id).phases[0].waiting_for)
     assert restart_times(running, "etcd") == ["", "", ""]
     running.fakes.etcd.sick.clear()
@@ -57,10 +57,10 @@ async def test_restart_waits_if_etcd_would_lose_quorum(running: Running) -> None
 @pytest.mark.parametrize(
     ("wanted", "words"),
     [
-        (RestartArguments("kubefort-agent", ("w-1",)), "systemctl restart kubefort-agent"),
-        (RestartArguments("etcd", ("w-1",)), "w-1 does not run etcd"),
-        (RestartArguments("coredns", ("cp-1",)), "cp-1 does not run coredns"),
-        (RestartArguments("kubelet", ("cp-9",)), "there is no host cp-9"),
+        (RestartArguments("kubefort-agent", hosts=("w-1",)), "systemctl restart kubefort-agent"),
+        (RestartArguments("etcd", hosts=("w-1",)), "w-1 does not run etcd"),
+        (RestartArguments("coredns", hosts=("cp-1",)), "cp-1 does not run coredns"),
+        (RestartArguments("kubelet", hosts=("cp-9",)), "there is no host cp-9"),
         (RestartArguments("coredns"), "coredns"),
     ],
 )
@@ -73,7 +73,7 @@ async def test_invalid_restarts_are_refused(running: Running, wanted: RestartArg
 async def test_restarting_a_worker_kubelet_needs_no_quorum(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
-    ended = await running.end((await running.start("restart", RestartArguments("kubelet", ("w-1",)))).id)
+    ended = await running.end((await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))).id)
     assert (ended.status, [(phase.name, phase.host) for phase in ended.phases]) == ("succeeded", [("restart", "w-1")])
 
 
@@ -83,12 +83,14 @@ async def test_each_host_restarts_once_despite_a_crash_at_every_journal_entry(ru
     await world.stop()
     world.patch = killer.patch(running.fakes)
     await world.start()
-    id = (await running.start("restart", RestartArguments("kube-apiserver", CONTROL_PLANES))).id
+    id = (await running.start("restart", RestartArguments("kube-apiserver", hosts=CONTROL_PLANES))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len({*restart_times(running, "kube-apiserver")}) == 1
     generations = [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES]
-    again = await running.end((await running.start("restart", RestartArguments("kube-scheduler", CONTROL_PLANES))).id)
+    again = await running.end(
+        (await running.start("restart", RestartArguments("kube-scheduler", hosts=CONTROL_PLANES))).id
+    )
     assert again.status == "succeeded"
     assert [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES] == [
         n + 1 for n in generations
