@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 from kubefort.model.keys import STEPS, Key
@@ -20,6 +20,10 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
+from kfctl.cli.rollout_options import rollout_options
+
+if TYPE_CHECKING:
+    from kubefort.model.operation import RolloutOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
 CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
@@ -82,15 +86,23 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
     metavar="HOST",
     help="Renew only on this host. Can be repeated. Defaults to all control-plane hosts.",
 )
+@rollout_options
 @timeout_option("30m")
 @mutating()
 @output_option
 @click.pass_context
-def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
+def renew(
+    context: click.Context,
+    hosts: tuple[str, ...],
+    rollout: RolloutOptions,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
+) -> None:
     """Renew certificates now.
 
     Hosts get new keys and certificates one at a time. The next host starts when the previous one serves its new
-    certificates.
+    certificates and the cluster is no worse than at the start.
 
     You rarely need this command: certificates renew automatically in the last third of their lifetime.
 
@@ -105,7 +117,8 @@ def renew(context: click.Context, hosts: tuple[str, ...], timeout: float, dry_ru
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "renew", RenewArguments(hosts), timeout, dry_run, output))
+    arguments = rollout.applied_to(RenewArguments(hosts=hosts))
+    run(perform(config_of(context), "renew", arguments, timeout, dry_run, output))
 
 
 @command.command()

@@ -308,10 +308,8 @@ class LabelArguments(Document, frozen=True):
     change: NodeChange
 
 
-class RenewArguments(Document, frozen=True):
-    """Renew the certificates of control-plane hosts, one at a time. Empty `hosts` means all of them."""
-
-    hosts: tuple[str, ...] = ()
+class RenewArguments(RolloutOptions, frozen=True):
+    """Renew the certificates of control-plane hosts. Empty `hosts` means all of them."""
 
 
 class RotateArguments(Document, frozen=True):

@@ -146,7 +146,7 @@ async def test_rotation_survives_a_crash_at_every_journal_entry(running: Running
 
 async def test_certificates_are_renewed_one_host_at_a_time(running: Running) -> None:
     await encrypted_cluster(running)
-    ended = await running.end((await running.start("renew", RenewArguments(("cp-2", "cp-1")))).id)
+    ended = await running.end((await running.start("renew", RenewArguments(hosts=("cp-2", "cp-1")))).id)
     assert (ended.status, [phase.host for phase in ended.phases]) == ("succeeded", ["cp-2", "cp-1"])
     wanted = [running.world.coordinator.publisher.spec(name).renew_before for name in CONTROL_PLANES]
     assert wanted[0] == wanted[1] > wanted[2] == 0.0
@@ -155,7 +155,7 @@ async def test_certificates_are_renewed_one_host_at_a_time(running: Running) -> 
 @pytest.mark.parametrize(
     ("kind", "what", "words"),
     [
-        ("renew", RenewArguments(("w-1",)), "w-1: not a control-plane host"),
+        ("renew", RenewArguments(hosts=("w-1",)), "w-1: not a control-plane host"),
         ("rotate", RotateArguments(()), "at least one key"),
         ("rotate", RotateArguments(("encryption",)), "not encrypted at rest"),
     ],
