@@ -31,7 +31,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Phase
 from kubefort_coordinator.operations.certs import rotate
 from kubefort_coordinator.operations.certs import rotate_workloads as readers
-from kubefort_coordinator.operations.certs.rotate_hosts import CompleteRotation, RecordKeyStep
+from kubefort_coordinator.operations.certs.rotate import CompleteRotation, RecordKeyStep
 from kubefort_coordinator.phases import old_keys
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 

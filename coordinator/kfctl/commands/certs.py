@@ -203,6 +203,7 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
     help="Restart all Deployments, StatefulSets and DaemonSets after the accept step, so that their pods "
     "load the new CA. If you turn this off, restart them yourself.",
 )
+@rollout_options
 @timeout_option("6h")
 @mutating()
 @output_option
@@ -212,6 +213,7 @@ def rotate_ca(
     cas: tuple[Key, ...],
     until: str,
     restart_workloads: bool,
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -240,9 +242,11 @@ def rotate_ca(
       kfctl certs rotate-ca
       # Rotate only the etcd CA
       kfctl certs rotate-ca --ca etcd
+      # Rotate on a tenth of the workers at a time
+      kfctl certs rotate-ca --max-unavailable 10%
     """
     selected = tuple(name for name in CA_NAMES if name in cas) or CA_NAMES
-    _rotate(context, selected, until, "restart" if restart_workloads else "leave", timeout, dry_run, output)
+    _rotate(context, selected, until, "restart" if restart_workloads else "leave", rollout, timeout, dry_run, output)
 
 
 @command.command("rotate-sa-key")
@@ -254,12 +258,19 @@ def rotate_ca(
     show_default=True,
     help="How long tokens signed with the old key remain valid after the use step.",
 )
+@rollout_options
 @timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
 def rotate_sa_key(
-    context: click.Context, until: str, grace_period: float, timeout: float, dry_run: bool, output: Output
+    context: click.Context,
+    until: str,
+    grace_period: float,
+    rollout: RolloutOptions,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
 ) -> None:
     """Rotate the service account signing key.
 
@@ -284,16 +295,21 @@ def rotate_sa_key(
       # Invalidate a compromised key as soon as possible
       kfctl certs rotate-sa-key --grace-period 1s
     """
-    _rotate(context, ("service-account",), until, "leave", timeout, dry_run, output, token_refresh_s=grace_period)
+    _rotate(
+        context, ("service-account",), until, "leave", rollout, timeout, dry_run, output, token_refresh_s=grace_period
+    )
 
 
 @command.command("rotate-encryption-key")
 @until_option
+@rollout_options
 @timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
-def rotate_encryption_key(context: click.Context, until: str, timeout: float, dry_run: bool, output: Output) -> None:
+def rotate_encryption_key(
+    context: click.Context, until: str, rollout: RolloutOptions, timeout: float, dry_run: bool, output: Output
+) -> None:
     """Rotate the key that encrypts Secrets in etcd.
 
     The cluster stays in service. The rotation has three steps:
@@ -308,7 +324,7 @@ def rotate_encryption_key(context: click.Context, until: str, timeout: float, dr
       # Rotate the key
       kfctl certs rotate-encryption-key
     """
-    _rotate(context, ("encryption",), until, "leave", timeout, dry_run, output)
+    _rotate(context, ("encryption",), until, "leave", rollout, timeout, dry_run, output)
 
 
 @command.command("rotate-snapshot-key")
@@ -384,6 +400,7 @@ def _rotate(
     keys: tuple[Key, ...],
     until: str,
     pods: str,
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -394,4 +411,4 @@ def _rotate(
     from kfctl.actions.operation import perform
 
     arguments = RotateArguments(keys, until, pods, **overrides)  # type: ignore[arg-type]
-    run(perform(config_of(context), "rotate", arguments, timeout, dry_run, output))
+    run(perform(config_of(context), "rotate", rollout.applied_to(arguments), timeout, dry_run, output))

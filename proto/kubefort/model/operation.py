@@ -312,8 +312,8 @@ class RenewArguments(RolloutOptions, frozen=True):
     """Renew the certificates of control-plane hosts. Empty `hosts` means all of them."""
 
 
-class RotateArguments(Document, frozen=True):
-    """Rotate `keys`, stopping after the step `until`.
+class RotateArguments(RolloutOptions, frozen=True):
+    """Rotate `keys` on all hosts, stopping after the step `until`.
 
     Attributes:
         pods: Whether to restart workloads, which load the CA bundle only at startup.

@@ -1,30 +1,29 @@
 """The rotate operation: replace CAs, the service account key or the encryption-at-rest key without downtime.
 
-There are three steps, each rolled out host by host: accept the new keys, use them, and drop the old keys.
+There are three steps, each a rollout: accept the new keys, use them, and drop the old keys. A phase changes nothing if
+no rotation is in progress, which happens if the rotation ended before its journal was updated.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import ClassVar
+
 import msgspec
 from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.keys import SECRETS, STEPS, KeyStep
+from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments
 from kubefort.model.versions import parse
 
-from kubefort_coordinator.cluster import vip
-from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
+from kubefort_coordinator import rollout
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.key_versions import has_reached_step
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.certs.rotate_hosts import (
-    ApplyKeyStep,
-    ApplyKeyStepOnWorkers,
-    CompleteRotation,
-    FinishKeyStep,
-    RecordKeyStep,
-)
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.operations.certs.rotate_workloads import (
     AwaitTokens,
     PublishCABundle,
@@ -32,36 +31,48 @@ from kubefort_coordinator.operations.certs.rotate_workloads import (
     RestartPods,
 )
 from kubefort_coordinator.operations.ha.force_sync import require_current_keys
+from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.phases.old_keys import DropOldCAs, ReencryptSecrets
-from kubefort_coordinator.phases.shift_traffic import downtime_warning, shift_traffic_phases
-from kubefort_coordinator.state.records import Rotation
+from kubefort_coordinator.phases.restart import now
+from kubefort_coordinator.phases.shift_traffic import downtime_warning
+from kubefort_coordinator.state.records import HostRecord, Rotation
+from kubefort_coordinator.state.records.changes import HostChanges
+from kubefort_coordinator.util.text import format_names
 
+STEP_TITLES: dict[KeyStep, str] = {
+    "accept": "Trust the new keys",
+    "use": "Switch to the new keys",
+    "drop": "Stop trusting the old keys",
+}
 PROJECTED_TOKENS = 21
 """The first minor version in which pods get tokens that expire."""
 
 
 def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    rotation = coordinator.records.require_cluster().rotation or _new(arguments, coordinator)
+    rotation = coordinator.records.require_cluster().rotation or Rotation(arguments.keys)
     steps = STEPS[STEPS.index(rotation.begun) + 1 : STEPS.index(arguments.until) + 1]
     return tuple(phase for step in steps for phase in _step(step, arguments, rotation, coordinator))
 
 
 def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator) -> tuple[Phase, ...]:
-    hosts = in_journalled_order((host.name for host in coordinator.hosts.control_planes()), rotation.hosts)
-    workers = tuple(host.name for host in coordinator.hosts.members() if host.role != CONTROL_PLANE)
     api = "kubernetes" in rotation.keys
+    hosts = coordinator.hosts.members() if api else coordinator.hosts.control_planes()
+    awaits_tokens = step == "drop" and "service-account" in rotation.keys
     return (
-        *(
-            (AwaitTokens(seconds=arguments.token_refresh_s),)
-            if step == "drop" and "service-account" in rotation.keys
-            else ()
+        *((AwaitTokens(seconds=arguments.token_refresh_s),) if awaits_tokens else ()),
+        *rollout.phases(
+            arguments,
+            coordinator,
+            lambda batch: [ApplyKeyStep(hosts=batch, step=step)],
+            order=rollout.batches(arguments, coordinator, (host.name for host in hosts)),
+            done=lambda name: has_reached_step(coordinator.records.require_host(name), step),
+            after=(
+                RecordKeyStep(step=step),
+                *((ApplyObjects(), PublishCABundle()) if api else ()),
+                *_after(step, arguments, rotation),
+            ),
         ),
-        *(phase for host in hosts for phase in (*shift_traffic_phases(coordinator, host), ApplyKeyStep(host, step))),
-        *((ApplyKeyStepOnWorkers(step=step, hosts=workers),) if api and workers else ()),
-        RecordKeyStep(step=step),
-        *((ApplyObjects(), PublishCABundle()) if api else ()),
-        *(_after(step, arguments, rotation)),
         CompleteRotation() if step == "drop" else FinishKeyStep(step=step),
     )
 
@@ -77,11 +88,6 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
         )
     published = {"kubernetes", "front-proxy"} & {*rotation.keys}
     return (DropOldCAs(),) if published else ()
-
-
-def _new(arguments: RotateArguments, coordinator: Coordinator) -> Rotation:
-    planes = sorted(host.name for host in coordinator.hosts.control_planes())
-    return Rotation(arguments.keys, rollout_order(coordinator, planes))
 
 
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
@@ -114,6 +120,12 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
             f"{', '.join(joining)} has not finished joining", "wait for the join, or remove the host with `kfctl reset`"
         )
     _check_step(arguments, record.rotation)
+    if arguments.skipped:
+        raise Refused(
+            f"cannot skip {format_names(arguments.skipped)} in a key rotation, because every host needs each step",
+            "bring the host back online, or remove it with `kfctl node remove`",
+        )
+    rollout.check(arguments, coordinator)
 
 
 def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
@@ -137,7 +149,7 @@ def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
         return
     for key in arguments.keys:
         coordinator.pki.ensure_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
-    coordinator.publisher.update_cluster(rotation=_new(arguments, coordinator))
+    coordinator.publisher.update_cluster(rotation=Rotation(arguments.keys))
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -153,14 +165,114 @@ def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str,
     return tuple(found)
 
 
+@dataclass(frozen=True)
+class ApplyKeyStep(ChangeHosts):
+    """Apply a step, and wait until the components use the keys and are healthy. A worker restarts only its kubelet."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "apply-key-step"
+    deadline: ClassVar[float] = 900.0
+    reverts: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        return f"{STEP_TITLES[self.step]} on {format_names(self.hosts)}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        return _step_changes(coordinator, host, self.step)
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        rotation = coordinator.records.require_cluster().rotation
+        serving = "etcd" if rotation and "etcd" in rotation.keys else "kube-apiserver"
+        return await host_health.may_stop(coordinator, host.name, serving if host.role == CONTROL_PLANE else "kubelet")
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.keys_applied(coordinator, name)
+
+
+def _step_changes(coordinator: Coordinator, host: HostRecord, step: KeyStep) -> HostChanges:
+    """Return what moves a host to the step, and restarts the components that read the keys only at startup."""
+    rotation = coordinator.records.require_cluster().rotation
+    if rotation is None or has_reached_step(host, step):
+        return {}
+    running = run_modes(coordinator.publisher.spec(host.name))
+    due = [component for component in restarted_for(rotation.keys) if component in running]
+    return {"key_step": step, "restarts": {**host.restarts, **dict.fromkeys(due, now(coordinator))}}
+
+
+@dataclass(frozen=True)
+class RecordKeyStep(Phase):
+    """Record that every host has applied the step. It now also applies to the coordinator and to hosts that join."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "record-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Record that all hosts have applied the {self.step} step"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.require_cluster().rotation
+        if rotation is not None and STEPS.index(rotation.done) < STEPS.index(self.step):
+            changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
+            with coordinator.publisher.transaction():
+                coordinator.publisher.update_cluster(rotation=changed)
+                for host in coordinator.records.hosts():  # includes hosts that have not finished joining
+                    if reaches(host, "node"):
+                        coordinator.publisher.update_host(host.name, **_step_changes(coordinator, host, self.step))
+                    coordinator.publisher.update_host(host.name, key_step=self.step)
+        return DONE
+
+
+@dataclass(frozen=True)
+class FinishKeyStep(Phase):
+    """Allow a later operation to start the next step. This prevents dropping a key that a Secret still needs."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "finish-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Finish the {self.step} step"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.require_cluster().rotation
+        if rotation is not None and rotation.done == self.step:
+            coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, finished=self.step))
+        return DONE
+
+
+@dataclass(frozen=True)
+class CompleteRotation(Phase):
+    """Make the new key versions current. The old keys stay on the coordinator's disk, but are no longer trusted."""
+
+    name: ClassVar[str] = "complete-rotation"
+
+    @property
+    def title(self) -> str:
+        return "Complete the key rotation"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = coordinator.records.require_cluster()
+        if record.rotation is not None:
+            newer = {key: record.key_versions.get(key, 1) + 1 for key in record.rotation.keys}
+            with coordinator.publisher.transaction():
+                for host in coordinator.records.hosts():
+                    coordinator.publisher.update_host(host.name, key_step="")
+                coordinator.publisher.update_cluster(key_versions={**record.key_versions, **newer}, rotation=None)
+            coordinator.events.record("", "KeysRotated", f"rotated keys: {', '.join(record.rotation.keys)}")
+        return DONE
+
+
 OPERATION_TYPE = OperationType(
     name="rotate",
     arguments=RotateArguments,
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
     hosts=lambda arguments: (),
     phases=phases,
+    resolve=lambda arguments, coordinator: rollout.resolve(msgspec.structs.replace(arguments, hosts=()), coordinator),
     check=check,
     begin=begin,
-    ended=vip.clear_preferences,
+    ended=rollout.ended,
     warnings=warnings,
 )

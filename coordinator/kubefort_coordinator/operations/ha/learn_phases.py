@@ -140,7 +140,7 @@ def _learn_cluster_keys(coordinator: Coordinator, keys: list[Key], held: Mapping
         coordinator.publisher.update_host(name, key_step=STEPS[step] if is_ahead else done)
     coordinator.publisher.update_cluster(
         key_versions={key: each // 3 for key, each in furthest.items() if each // 3 > 1},
-        rotation=Rotation(rotating, tuple(planes), done, done, coordinator.clock(), done) if rotating else None,
+        rotation=Rotation(rotating, done, done, coordinator.clock(), done) if rotating else None,
     )
 
 

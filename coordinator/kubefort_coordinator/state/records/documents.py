@@ -162,7 +162,6 @@ class Rotation(Document, frozen=True):
     """A key rotation in progress.
 
     Attributes:
-        hosts: The control-plane hosts in rollout order.
         begun: The step after which the current or latest operation started.
         done: The last step that every host has completed.
         done_at: When that step was completed, in seconds since 1970.
@@ -170,7 +169,6 @@ class Rotation(Document, frozen=True):
     """
 
     keys: tuple[Key, ...]
-    hosts: tuple[str, ...]
     begun: KeyStep = ""
     done: KeyStep = ""
     done_at: float = 0.0

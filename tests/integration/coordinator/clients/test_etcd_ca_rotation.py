@@ -38,7 +38,7 @@ class Members:
 
     @property
     def record(self) -> ClusterRecord:
-        return ClusterRecord(Cluster("v1.36.2"), "m0", rotation=Rotation(("etcd",), NAMES, done=self.done))
+        return ClusterRecord(Cluster("v1.36.2"), "m0", rotation=Rotation(("etcd",), done=self.done))
 
     def start(self, name: str, step: KeyStep = "") -> None:
         """Start or restart a member with the keys of a rotation step."""

@@ -20,7 +20,7 @@ from tests.support.paths import REPOSITORY
 
 
 def record(done: KeyStep, now: int = 1) -> ClusterRecord:
-    rotation = Rotation(("kubernetes", "etcd"), ("cp1",), done=done)
+    rotation = Rotation(("kubernetes", "etcd"), done=done)
     return ClusterRecord(Cluster("v1.36.2"), "cp1", key_versions={"kubernetes": now}, rotation=rotation)
 
 

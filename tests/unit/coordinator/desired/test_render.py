@@ -230,7 +230,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "restarts": {"kubelet": "2026-01-31T12:00:00Z"},
     "node_metadata": {"w1": LabelsAndTaints({"a": "b"})},
     "key_versions": {},
-    "rotation": Rotation(("kubernetes",), ()),
+    "rotation": Rotation(("kubernetes",)),
     "renew_before": 1.0,
     "revision": 1,
     "revision_time": 1.0,

@@ -12,7 +12,7 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import HostEntry
 from kubefort.model.keys import SECRETS, STEPS, Key
 from kubefort.model.operation import OperationState, RenewArguments, RotateArguments
-from kubefort_coordinator.operations.certs.rotate_hosts import RecordKeyStep
+from kubefort_coordinator.operations.certs.rotate import RecordKeyStep
 from kubefort_coordinator.state.records import HostRecord
 
 from tests.support.coordinator.crash_injection import Killer, live_through
