@@ -8,9 +8,11 @@ import click
 from kubefort.kubeadm.names import PROXY, RUN_MODES, components_of
 
 from kfctl.cli.options import Names, Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.rollout_options import rollout_options
 
 if TYPE_CHECKING:
     from kubefort.model.cluster import RunMode
+    from kubefort.model.operation import RolloutOptions
 
 
 @click.command()
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     metavar="HOST",
     help="Convert only on this host. Can be repeated. Defaults to all hosts, including those that join later.",
 )
+@rollout_options
 @timeout_option("60m")
 @mutating()
 @output_option
@@ -40,15 +43,16 @@ def command(
     components: tuple[str, ...],
     to: RunMode,
     hosts: tuple[str, ...],
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     output: Output,
 ) -> None:
     """Change the run mode of components.
 
-    A component can run as a static pod, a systemd unit or a Docker container. The conversion rolls out to one host at a
-    time while the cluster stays in service. etcd keeps its data. To undo a conversion, convert to the previous run
-    mode.
+    A component can run as a static pod, a systemd unit or a Docker container. The conversion rolls out to one
+    control-plane host at a time, and then to the workers in batches, while the cluster stays in service. etcd keeps its
+    data. To undo a conversion, convert to the previous run mode.
 
     For kube-proxy, static-pod means that it runs as a DaemonSet. The docker run mode requires Docker Engine on the
     host.
@@ -66,4 +70,5 @@ def command(
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "convert", ConvertArguments(components, to, hosts), timeout, dry_run, output))
+    arguments = rollout.applied_to(ConvertArguments(components, to, hosts=hosts))
+    run(perform(config_of(context), "convert", arguments, timeout, dry_run, output))

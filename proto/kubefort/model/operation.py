@@ -109,8 +109,8 @@ class JoinArguments(Document, frozen=True):
     ignored_checks: tuple[str, ...] = ()
 
 
-class ConvertArguments(Document, frozen=True):
-    """Change the run mode of components, one host at a time.
+class ConvertArguments(RolloutOptions, frozen=True):
+    """Change the run mode of components.
 
     Attributes:
         components: Component names. "all" means the control-plane components.
@@ -120,7 +120,6 @@ class ConvertArguments(Document, frozen=True):
 
     components: tuple[str, ...]
     to: RunMode
-    hosts: tuple[str, ...] = ()
     cluster_wide: bool = False
 
 

@@ -136,7 +136,7 @@ def _run_modes(
         ):
             remaining[name] = explicit
     found.operations += [
-        ("convert", ConvertArguments(tuple(names), mode, hosts, whole))
+        ("convert", ConvertArguments(tuple(names), mode, hosts=hosts, cluster_wide=whole))
         for (mode, hosts, whole), names in wanted.items()
     ]
     return remaining

@@ -1,34 +1,37 @@
-"""The convert operation: change the run mode of components on a running cluster, one host at a time."""
+"""The convert operation: change the run mode of components on a running cluster."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import ClassVar
 
 import msgspec
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.names import PROXY, components_of
+from kubefort.kubeadm.names import OWN_PROXY, PROXY, components_of
+from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import control_plane_of
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import ConvertArguments
+from kubefort.model.cluster import CONTROL_PLANE, RunMode
+from kubefort.model.operation import ConvertArguments, NodeChange
 
+from kubefort_coordinator import rollout
+from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch
 from kubefort_coordinator.cluster import runtimes
-from kubefort_coordinator.cluster.rollout_order import rollout_order
+from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import run_modes, with_run_modes
 from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.reconfigure.convert_phases import Convert, RecordRunModes
-from kubefort_coordinator.operations.reconfigure.kube_proxy_phases import ConvertProxy
-from kubefort_coordinator.phases import change
+from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.objects import ApplyCoreComponents
-from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
+from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.state.records.changes import HostChanges
+from kubefort_coordinator.util.text import format_names
 
-SERVING = frozenset({"etcd", "kube-apiserver"})
-"""A host cannot serve API requests while one of these is stopped."""
-
-
-ORDER = ("kube-apiserver", "etcd", "kube-controller-manager", "kube-scheduler")
-"""The API server goes first: this gracefully closes connections that outlived the move of the virtual IP, so that no
-request reaches an API server whose etcd member is down."""
+ORDER = (("kube-apiserver", "etcd"), ("kube-controller-manager", "kube-scheduler"), (PROXY,))
+"""The components that are converted together. The API server goes first: this gracefully closes connections that
+outlived the move of the virtual IP, so that no request reaches an API server whose etcd member is down."""
 
 
 def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArguments:
@@ -37,8 +40,9 @@ def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArg
     named = (*(control_plane_of(cluster) if "all" in arguments.components else ()), *arguments.components)
     components = tuple(dict.fromkeys(name for name in named if name != "all"))
     whole = arguments.cluster_wide or not arguments.hosts
-    hosts = rollout_order(coordinator, _hosts_running(components, coordinator) if whole else arguments.hosts)
-    return msgspec.structs.replace(arguments, components=components, hosts=hosts, cluster_wide=whole)
+    hosts = _hosts_running(components, coordinator) if whole else arguments.hosts
+    expanded = msgspec.structs.replace(arguments, components=components, cluster_wide=whole)
+    return rollout.resolve(expanded, coordinator, hosts)
 
 
 def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> list[str]:
@@ -48,36 +52,37 @@ def _hosts_running(components: tuple[str, ...], coordinator: Coordinator) -> lis
 def satisfied(arguments: ConvertArguments, coordinator: Coordinator) -> bool:
     """Return whether the components already have the run mode and, if `cluster_wide`, new hosts would get it."""
     cluster = coordinator.records.require_cluster().cluster
-    hosts = [run_modes(cluster, coordinator.records.require_host(name)) for name in arguments.hosts]
-    modes = {each[name] for each in hosts for name in arguments.components if name in each}
     defaults = {cluster.component(name).run_mode for name in arguments.components if arguments.cluster_wide}
-    return modes | defaults == {arguments.to}
+    return defaults <= {arguments.to} and all(_has_mode(arguments, coordinator, name) for name in arguments.hosts)
+
+
+def _has_mode(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> bool:
+    modes = run_modes(coordinator.records.require_cluster().cluster, coordinator.records.require_host(host))
+    return all(modes.get(name, arguments.to) == arguments.to for name in arguments.components)
 
 
 def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    return (
+    def step(batch: rollout.Batch) -> Iterator[Phase]:
+        available = components_of(coordinator.records.require_host(batch[0]).role)
+        for group in ORDER:
+            if together := tuple(name for name in group if name in arguments.components and name in available):
+                phase = ConvertProxy if PROXY in together else Convert
+                yield phase(hosts=batch, components=together, to=arguments.to)
+
+    def done(name: str) -> bool:
+        return _has_mode(arguments, coordinator, name) and coordinator.records.require_host(name).attempt is None
+
+    ordered = tuple(name for group in ORDER for name in group if name in arguments.components)
+    return rollout.phases(
+        arguments,
+        coordinator,
+        step,
+        restarts=arguments.components,
+        done=done,
         # An adopted DaemonSet lacks the affinity that keeps it off converted nodes.
-        *((ApplyCoreComponents(),) if PROXY in arguments.components else ()),
-        *(phase for host in arguments.hosts for phase in _host_phases(arguments, coordinator, host)),
-        *((RecordRunModes(components=_ordered(arguments), to=arguments.to),) if arguments.cluster_wide else ()),
+        before=[ApplyCoreComponents()] if PROXY in arguments.components else [],
+        after=[RecordRunModes(components=ordered, to=arguments.to)] if arguments.cluster_wide else [],
     )
-
-
-def _host_phases(arguments: ConvertArguments, coordinator: Coordinator, host: str) -> tuple[Phase, ...]:
-    """Return the phases for one host."""
-    available = components_of(coordinator.records.require_host(host).role)
-    chosen = [name for name in _ordered(arguments) if name in available]
-    serving = tuple(name for name in chosen if name in SERVING)
-    controllers = tuple(name for name in chosen if name not in (*SERVING, PROXY))
-    return (
-        *(shift_traffic_phases(coordinator, host) if serving else ()),
-        *(Convert(host, together, arguments.to) for together in (serving, controllers) if together),
-        *((ConvertProxy(host, to=arguments.to),) if PROXY in chosen else ()),
-    )
-
-
-def _ordered(arguments: ConvertArguments) -> tuple[str, ...]:
-    return tuple(name for name in (*ORDER, PROXY) if name in arguments.components)
 
 
 def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
@@ -104,16 +109,130 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
     wanted = with_run_modes(record.cluster, dict.fromkeys(arguments.components, arguments.to))
     if problems := [str(each) for each in validate(wanted) if each.severity == "error"]:
         raise InvalidInput("; ".join(problems), "fix these settings first, or choose another run mode")
-    coordinator.hosts.require_unpaused(*arguments.hosts)
+    rollout.check(arguments, coordinator)
     if arguments.to == "docker":
-        runtimes.require_docker(coordinator, arguments.hosts)
+        runtimes.require_docker(coordinator, [name for name in arguments.hosts if name not in arguments.skipped])
     if arguments.to == "systemd":
         coordinator.bundles.require_binaries(record.cluster.kubernetes_version, arguments.components)
 
 
 def title(arguments: ConvertArguments) -> str:
-    where = "" if arguments.cluster_wide else f" on {', '.join(arguments.hosts)}"
+    where = "" if arguments.cluster_wide else f" on {format_names(arguments.hosts)}"
     return f"Convert {', '.join(arguments.components)} to {arguments.to}{where}"
+
+
+@dataclass(frozen=True)
+class Convert(ChangeHosts):
+    """Change the run mode of a host's components and wait until they are healthy. etcd keeps its data and member ID."""
+
+    components: tuple[str, ...] = ()
+    to: RunMode = "static-pod"
+    name: ClassVar[str] = "convert"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Convert {' and '.join(self.components)} on {format_names(self.hosts)} to {self.to}"
+
+    @property
+    def change_id(self) -> str:
+        return f"convert {' '.join(self.components)} to {self.to}"
+
+    @property
+    def stops_etcd(self) -> bool:
+        return "etcd" in self.components
+
+    def _changing(self, coordinator: Coordinator, host: HostRecord) -> dict[str, RunMode]:
+        current = run_modes(coordinator.records.require_cluster().cluster, host)
+        return {name: self.to for name in self.components if current[name] != self.to}
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        changing = self._changing(coordinator, host)
+        return {"run_modes": {**host.run_modes, **changing}} if changing else {}
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        for name in self._changing(coordinator, host):
+            if blocker := await host_health.may_stop(coordinator, host.name, name):
+                return blocker
+        return ""
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return next(filter(None, [await host_health.started(coordinator, name, each) for each in self.components]), "")
+
+    def hint(self, coordinator: Coordinator) -> str:
+        return "to undo the conversion on the other hosts, run `kfctl convert` with the previous run mode"
+
+
+@dataclass(frozen=True)
+class RecordRunModes(Phase):
+    """Store the run mode as the cluster's default for new hosts.
+
+    A host that joined during the conversion keeps its run modes, because all its components would stop at once.
+    """
+
+    components: tuple[str, ...] = ()
+    to: RunMode = "static-pod"
+    name: ClassVar[str] = "record-run-modes"
+
+    @property
+    def title(self) -> str:
+        return f"Record {self.to} as the run mode of {', '.join(self.components)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record_run_modes(coordinator, dict.fromkeys(self.components, self.to))
+        return DONE
+
+
+def record_run_modes(coordinator: Coordinator, modes: Mapping[str, RunMode]) -> None:
+    """Store run modes in the cluster settings without changing how any existing host runs its components."""
+    record = coordinator.records.require_cluster()
+    with coordinator.publisher.transaction():
+        for host in coordinator.records.hosts():
+            current = run_modes(record.cluster, host)
+            overrides = {name: mode for name, mode in host.run_modes.items() if name not in modes}
+            overrides |= {name: current[name] for name, mode in modes.items() if current.get(name, mode) != mode}
+            coordinator.records.put_host(msgspec.structs.replace(host, run_modes=overrides))
+        coordinator.publisher.update_cluster(cluster=with_run_modes(record.cluster, modes))
+
+
+@dataclass(frozen=True)
+class ConvertProxy(Convert):
+    """Start the new kube-proxy before stopping the old one. Both run briefly and write the same rules."""
+
+    name: ClassVar[str] = "convert-proxy"
+    exclusive: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        how = "a DaemonSet pod" if self.to == "static-pod" else self.to
+        return f"Convert {PROXY} on {format_names(self.hosts)} to {how}"
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        coordinator.hosts.require_unpaused(host.name)
+        return await self._pod(coordinator, host.name, wanted=True) if self.to == "static-pod" else ""
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return host_health.settled(coordinator, name)
+
+    async def finish(self, coordinator: Coordinator, name: str) -> str:
+        return await self._pod(coordinator, name, wanted=self.to == "static-pod")
+
+    async def _pod(self, coordinator: Coordinator, name: str, *, wanted: bool) -> str:
+        """Label the node so that the DaemonSet does or does not run a pod on it. Return what to wait for, or ""."""
+        kubernetes = coordinator.kubernetes()
+        node = await kubernetes.get("Node", name)
+        if node is None:
+            return f"node {name} to register"
+        patch = label_change_patch(node, NodeChange(labels={OWN_PROXY: None if wanted else ""}))
+        if patch:
+            await kubernetes.patch_node(name, patch)
+        if proxy_mode(coordinator.records.require_cluster().cluster) == "none":
+            return ""
+        chosen = {"labels": f"k8s-app={PROXY}", "fields": f"spec.nodeName={name}"}
+        pods = await kubernetes.list("Pod", "kube-system", **chosen)
+        if not wanted:
+            return f"the {PROXY} pod on {name} to terminate" if pods else ""
+        return "" if any(map(host_health.pod_ready, pods)) else f"the {PROXY} pod on {name} to be ready"
 
 
 OPERATION_TYPE = OperationType(
@@ -125,5 +244,6 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     satisfied=satisfied,
     check=check,
-    ended=change.ended,
+    warnings=rollout.warnings,
+    ended=rollout.ended,
 )

@@ -68,7 +68,7 @@ PAUSED = r"cp-2: paused until .* UTC\n.*`kfctl node unpause cp-2`"
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [
-        ("convert", ConvertArguments(("etcd",), "docker", CONTROL_PLANES, cluster_wide=True)),
+        ("convert", ConvertArguments(("etcd",), "docker", hosts=CONTROL_PLANES, cluster_wide=True)),
         ("restart", RestartArguments("etcd", hosts=CONTROL_PLANES)),
         ("load-balancer", LoadBalancerArguments("local", "none")),
     ],

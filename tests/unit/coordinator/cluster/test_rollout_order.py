@@ -56,7 +56,7 @@ def test_hosts_that_joined_later_go_last() -> None:
         ("configure", ConfigureArguments(SCHEDULER), ()),
         ("convert", ConvertArguments(("etcd",), "docker"), ()),
         ("convert", ConvertArguments(("kube-proxy",), "docker"), ("w1",)),
-        ("convert", ConvertArguments(("etcd",), "docker", HOSTS), ()),
+        ("convert", ConvertArguments(("etcd",), "docker", hosts=HOSTS), ()),
         ("load-balancer", LoadBalancerArguments("nginx", "haproxy"), ()),
         ("renew", RenewArguments(), ()),
         ("restart", RestartArguments("etcd"), ()),
@@ -91,12 +91,12 @@ async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet)
 
 async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet) -> None:
     resolved = OPERATION_TYPES["convert"].resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
-    assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", HOLDER_LAST, cluster_wide=True)
+    assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", hosts=HOLDER_LAST, cluster_wide=True)
 
 
 async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) -> None:
     fleet.coordinator.publisher.update_host("cp2", run_modes={"etcd": "docker"})
-    state = fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker", ("cp2",)))
+    state = fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker", hosts=("cp2",)))
     assert (state.id, state.status, fleet.runner.states()) == ("", "succeeded", [])
     assert fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker")).status == "running"
 

@@ -30,7 +30,7 @@ def test_the_coordinator_chooses_the_hosts(kfctl: Kfctl, fake: FakeCoordinator) 
 
 def test_named_hosts_are_passed_on(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("convert", "--component", "all", "--to", "systemd", "--host", "cp2").exit_code == 0
-    assert asked(fake) == ConvertArguments(("all",), "systemd", ("cp2",))
+    assert asked(fake) == ConvertArguments(("all",), "systemd", hosts=("cp2",))
 
 
 def test_conversion_to_current_mode_is_unchanged(kfctl: Kfctl, fake: FakeCoordinator) -> None:

@@ -10,14 +10,14 @@ from kubefort.kubeadm.names import OWN_PROXY
 from kubefort.model.cluster import ComponentSettings, RunMode
 from kubefort.model.operation import ConvertArguments
 from kubefort_coordinator.desired.render import run_modes
-from kubefort_coordinator.operations.reconfigure.convert_phases import RecordRunModes
+from kubefort_coordinator.operations.reconfigure.convert import RecordRunModes
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments
 
 
 def convert(*components: str, to: RunMode = "systemd", hosts: tuple[str, ...] = ()) -> ConvertArguments:
-    return ConvertArguments(components, to, hosts)
+    return ConvertArguments(components, to, hosts=hosts)
 
 
 def modes(running: Running, component: str) -> list[RunMode]:
@@ -107,7 +107,7 @@ async def test_convert_waits_for_quorum_and_resumes_after_abort(running: Running
         (convert("coredns"), "convert coredns"),
         (convert("etcd", hosts=("w-1",)), "w-1: not a host"),
         (convert("kube-controller-manager"), "no binaries, for kube-controller-manager"),
-        (ConvertArguments((), "docker", ("cp-1",)), "nothing to convert"),
+        (ConvertArguments((), "docker", hosts=("cp-1",)), "nothing to convert"),
     ],
 )
 async def test_invalid_conversions_are_refused(running: Running, wanted: ConvertArguments, words: str) -> None:

@@ -90,23 +90,23 @@ def test_unchanged_or_omitted_settings_change_nothing(settings: dict[str, Any]) 
         ),
         (
             components(etcd={"runMode": "systemd"}, kube_scheduler={"runMode": "systemd"}),
-            [("convert", ConvertArguments(("etcd", "kube-scheduler"), "systemd", PLANES, cluster_wide=True))],
+            [("convert", ConvertArguments(("etcd", "kube-scheduler"), "systemd", hosts=PLANES, cluster_wide=True))],
         ),
         (
             components(kube_proxy={"runMode": "docker"}),
-            [("convert", ConvertArguments(("kube-proxy",), "docker", (*PLANES, "w1"), cluster_wide=True))],
+            [("convert", ConvertArguments(("kube-proxy",), "docker", hosts=(*PLANES, "w1"), cluster_wide=True))],
         ),
         (
             components(etcd={"runMode": "systemd"}) | {"hosts": [entry("cp2", runModes={"etcd": "docker"})]},
             [
-                ("convert", ConvertArguments(("etcd",), "systemd", ("cp1", "cp3"))),
-                ("convert", ConvertArguments(("etcd",), "docker", ("cp2",))),
+                ("convert", ConvertArguments(("etcd",), "systemd", hosts=("cp1", "cp3"))),
+                ("convert", ConvertArguments(("etcd",), "docker", hosts=("cp2",))),
                 configured(run_modes={"etcd": "systemd"}),
             ],
         ),
         (
             {"hosts": [entry("cp3", runModes={"etcd": "docker"})]},
-            [("convert", ConvertArguments(("etcd",), "docker", ("cp3",)))],
+            [("convert", ConvertArguments(("etcd",), "docker", hosts=("cp3",)))],
         ),
         (
             {"hosts": [entry("cp1"), entry("w1", labels={"disk": "hdd"})]},
