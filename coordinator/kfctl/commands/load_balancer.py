@@ -8,9 +8,10 @@ from typing import get_args
 import click
 from kubefort.kubeadm.names import BALANCERS, RUN_MODES
 from kubefort.model.cluster import Cluster, LoadBalancer, RunMode
-from kubefort.model.operation import LoadBalancerArguments, OperationState
+from kubefort.model.operation import LoadBalancerArguments, OperationState, RolloutOptions
 
 from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.rollout_options import rollout_options
 
 
 def already(requested: LoadBalancerArguments, cluster: Cluster, operations: Sequence[OperationState]) -> bool:
@@ -45,6 +46,7 @@ def command() -> None:
     show_default=True,
     help="How to run HAProxy or NGINX.",
 )
+@rollout_options
 @timeout_option("30m")
 @mutating()
 @output_option
@@ -54,6 +56,7 @@ def set_kind(
     kind: LoadBalancer,
     endpoint: str,
     run_mode: RunMode,
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -67,8 +70,8 @@ def set_kind(
     local     HAProxy runs on every worker, on 127.0.0.1:6443.
     external  You run the load balancer. Give its address with --endpoint.
 
-    Nodes switch to the new endpoint automatically. Kubeconfig files that you have distributed keep the old address and
-    port; replace them with `kfctl kubeconfig`.
+    The new load balancers start in a rollout. Then all nodes switch to the new endpoint together. Kubeconfig files that
+    you have distributed keep the old address and port; replace them with `kfctl kubeconfig`.
 
     In the systemd run mode, install the haproxy or nginx package on the hosts first. In the other run modes, the bundle
     must include the image; see `kfctl bundle create --help`.
@@ -91,7 +94,7 @@ def set_kind(
     overview = call(config, lambda client: client.overview(NO_HOSTS))
     if overview.cluster is None:
         raise Refused("the cluster has not been created yet", "run `kfctl init`")
-    arguments = LoadBalancerArguments(kind, overview.cluster.load_balancer, endpoint, run_mode)
+    arguments = rollout.applied_to(LoadBalancerArguments(kind, overview.cluster.load_balancer, endpoint, run_mode))
     if already(arguments, overview.cluster, overview.operations):
         reporter(output).result(f"No changes: the load balancer is already {kind}.", status="unchanged")
         return

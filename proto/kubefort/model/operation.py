@@ -173,20 +173,18 @@ class ApplyArguments(RolloutOptions, frozen=True):
     skip_delete_hooks: tuple[str, ...] = ()
 
 
-class LoadBalancerArguments(Document, frozen=True):
+class LoadBalancerArguments(RolloutOptions, frozen=True):
     """Change the load balancer of the API servers from `previous` to `to`.
 
     Attributes:
         endpoint: The host:port for clients, or "" to derive it from the cluster settings.
         run_mode: The run mode of the load balancer.
-        hosts: All hosts in rollout order. Set by the coordinator.
     """
 
     to: LoadBalancer
     previous: LoadBalancer
     endpoint: str = ""
     run_mode: RunMode = "static-pod"
-    hosts: tuple[str, ...] = ()
 
 
 class VipMoveArguments(Document, frozen=True):

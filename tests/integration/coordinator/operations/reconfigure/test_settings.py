@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 from kubefort.model.cluster import ComponentSettings, HostEntry, Taint
 from kubefort.model.operation import ConfigureArguments, NodeChange
-from kubefort_coordinator.operations.reconfigure import load_balancer_phases
+from kubefort_coordinator.operations.reconfigure import load_balancer
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running, arguments
@@ -91,7 +91,7 @@ async def test_operation_waits_until_new_sans_are_served(running: Running, monke
         checked.append((address, name))
         return "" if len(checked) > 3 else f"the API server at {address} to show its certificate"
 
-    monkeypatch.setattr(load_balancer_phases, "_check_san", check_san)
+    monkeypatch.setattr(load_balancer, "_check_san", check_san)
     await running.bootstrap()
     wanted = ConfigureArguments(cert_sans=("*.example",))
     assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"

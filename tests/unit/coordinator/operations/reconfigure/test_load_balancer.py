@@ -20,8 +20,8 @@ from kubefort.pki import identity
 from kubefort.system import files
 from kubefort_coordinator.desired.render import render
 from kubefort_coordinator.engine.phase import DONE, Phase
-from kubefort_coordinator.operations.reconfigure.load_balancer import OPERATION_TYPE
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import (
+from kubefort_coordinator.operations.reconfigure.load_balancer import (
+    OPERATION_TYPE,
     CheckEndpoint,
     StartBalancers,
     StopOldBalancers,
