@@ -61,7 +61,7 @@ def test_kube_proxy_on_the_host_sets_the_default_conntrack_timeouts(operator: Op
     apply(operator, kubeProxy={})
     timeout = "net.netfilter.nf_conntrack_tcp_timeout_close_wait"
     operator.first.run("sysctl", "-w", f"{timeout}=60")
-    operator.kfctl("convert", "kube-proxy", f"--to={mode}")
+    operator.kfctl("convert", "--component=kube-proxy", f"--to={mode}")
     assert operator.first.run("sysctl", "-n", timeout).strip() == "3600"
     checks.pod_network_works(operator)
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
-from tests.support.coordinator.running import ENTRIES, Running, arguments
+from tests.support.coordinator.running import ENTRIES, QUICK_GATE, Running, arguments
 from tests.support.coordinator.services import POOL, set_pool
 from tests.support.coordinator.world import LONG, World
 
@@ -42,7 +42,7 @@ async def run(running: Running, kind: str, arguments: Any) -> None:
 
 
 async def rotate(running: Running, keys: tuple[Key, ...], until: KeyStep = "drop") -> None:
-    await run(running, "rotate", RotateArguments(keys, until, token_refresh_s=0.0))
+    await run(running, "rotate", RotateArguments(keys, until, token_refresh_s=0.0, gate=QUICK_GATE))
 
 
 def secrets(running: Running) -> dict[str, bytes]:

@@ -16,7 +16,7 @@ from kubefort_coordinator.operations.certs.rotate import RecordKeyStep
 from kubefort_coordinator.state.records import HostRecord
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments
+from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, QUICK_GATE, Running, arguments
 
 ALL: tuple[Key, ...] = tuple(SECRETS)
 CA: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
@@ -30,7 +30,9 @@ async def encrypted_cluster(running: Running, hosts: tuple[HostEntry, ...] = ENT
 
 
 async def rotate(running: Running, *keys: Key, **more: Any) -> OperationState:
-    return await running.end((await running.start("rotate", RotateArguments(keys, token_refresh_s=0.0, **more))).id)
+    return await running.end(
+        (await running.start("rotate", RotateArguments(keys, token_refresh_s=0.0, gate=QUICK_GATE, **more))).id
+    )
 
 
 def certificates(running: Running) -> dict[str, str]:
@@ -109,7 +111,7 @@ async def test_rotation_updates_ca_bundles_workloads_and_secrets(running: Runnin
     secret = {"kind": "Secret", "metadata": {"name": "t", "namespace": "default"}, "data": {"token": "x"}}
     root = {"kind": "ConfigMap", "metadata": {"name": "kube-root-ca.crt", "namespace": "default"}, "data": {}}
     kubernetes.listed[:] = [proxy, secret, root]
-    id = (await running.start("rotate", RotateArguments(("kubernetes", "encryption"), "use"))).id
+    id = (await running.start("rotate", RotateArguments(("kubernetes", "encryption"), "use", gate=QUICK_GATE))).id
 
     def waits(what: str) -> bool:
         return any(what in phase.waiting_for for phase in running.world.server.runner.state(id).phases)
@@ -134,7 +136,11 @@ async def test_rotation_survives_a_crash_at_every_journal_entry(running: Running
     await world.stop()
     world.patch = killer.patch(running.fakes)
     await world.start()
-    id = (await running.start("rotate", RotateArguments(("kubernetes", "service-account"), token_refresh_s=0.0))).id
+    id = (
+        await running.start(
+            "rotate", RotateArguments(("kubernetes", "service-account"), token_refresh_s=0.0, gate=QUICK_GATE)
+        )
+    ).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) >= 4 * len(ended.phases)
@@ -146,8 +152,10 @@ async def test_rotation_survives_a_crash_at_every_journal_entry(running: Running
 
 async def test_certificates_are_renewed_one_host_at_a_time(running: Running) -> None:
     await encrypted_cluster(running)
-    ended = await running.end((await running.start("renew", RenewArguments(hosts=("cp-2", "cp-1")))).id)
-    assert (ended.status, [phase.host for phase in ended.phases]) == ("succeeded", ["cp-2", "cp-1"])
+    ended = await running.end(
+        (await running.start("renew", RenewArguments(hosts=("cp-2", "cp-1"), gate=QUICK_GATE))).id
+    )
+    assert (ended.status, [phase.host for phase in ended.phases]) == ("succeeded", ["", "cp-2", "", "cp-1", ""])
     wanted = [running.world.coordinator.publisher.spec(name).renew_before for name in CONTROL_PLANES]
     assert wanted[0] == wanted[1] > wanted[2] == 0.0
 
@@ -156,6 +164,7 @@ async def test_certificates_are_renewed_one_host_at_a_time(running: Running) -> 
     ("kind", "what", "words"),
     [
         ("renew", RenewArguments(hosts=("w-1",)), "w-1: not a control-plane host"),
+        ("rotate", RotateArguments(CA, skipped=("w-1",)), "cannot skip w-1"),
         ("rotate", RotateArguments(()), "at least one key"),
         ("rotate", RotateArguments(("encryption",)), "not encrypted at rest"),
     ],
@@ -169,7 +178,7 @@ async def test_invalid_renewals_and_rotations_are_refused(running: Running, kind
 async def test_separate_drop_step_still_waits_for_token_refresh(running: Running) -> None:
     await encrypted_cluster(running)
     assert (await rotate(running, "service-account", until="use")).status == "succeeded"
-    id = (await running.start("rotate", RotateArguments(("service-account",)))).id
+    id = (await running.start("rotate", RotateArguments(("service-account",), gate=QUICK_GATE))).id
     await running.world.until(lambda: "65 min" in running.world.server.runner.state(id).phases[0].waiting_for)
 
 

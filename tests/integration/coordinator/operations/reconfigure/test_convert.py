@@ -13,11 +13,11 @@ from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.operations.reconfigure.convert import RecordRunModes
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, Running, arguments
+from tests.support.coordinator.running import CONTROL_PLANES, ENTRIES, QUICK_GATE, Running, arguments
 
 
 def convert(*components: str, to: RunMode = "systemd", hosts: tuple[str, ...] = ()) -> ConvertArguments:
-    return ConvertArguments(components, to, hosts=hosts)
+    return ConvertArguments(components, to, hosts=hosts, gate=QUICK_GATE)
 
 
 def modes(running: Running, component: str) -> list[RunMode]:
@@ -74,7 +74,7 @@ async def test_converting_kube_proxy_labels_nodes_for_the_daemon_set(running: Ru
 
     cases: dict[RunMode, list[str]] = {"docker": [*all_hosts], "static-pod": []}
     for mode, labelled in cases.items():
-        state = await running.start("convert", ConvertArguments(("kube-proxy",), mode))
+        state = await running.start("convert", ConvertArguments(("kube-proxy",), mode, gate=QUICK_GATE))
         ended = await running.end(state.id)
         assert (ended.status, ended.error) == ("succeeded", "")
         assert own() == labelled
@@ -90,7 +90,7 @@ async def test_convert_waits_for_quorum_and_resumes_after_abort(running: Running
     runner = running.world.server.runner
     id = (await running.start("convert", convert("etcd"))).id
     await running.world.until(
-        lambda: "2 are needed" in runner.state(id).phases[0].waiting_for,
+        lambda: "2 are needed" in runner.state(id).phases[1].waiting_for,
     )
     assert modes(running, "etcd") == ["static-pod"] * 3
     runner.abort(id)
@@ -127,12 +127,15 @@ async def test_bootstrap_with_systemd_units_requires_binaries(running: Running) 
 async def test_dry_run_lists_the_phases(running: Running) -> None:
     await running.bootstrap()
     state = await running.start("convert", convert("etcd", "kube-scheduler", to="docker"), dry_run=True)
+    first, second, third = ([("convert", name)] * 2 for name in CONTROL_PLANES)
+    gate = ("gate", "")
     assert [(phase.name, phase.host) for phase in state.phases] == [
-        *(("convert", name) for name in CONTROL_PLANES for _ in range(2)),
-        ("record-run-modes", ""),
+        *(("record-health", ""), *first, gate, *second, gate, *third),
+        *(("record-run-modes", ""), gate),
     ]
-    assert ["etcd" in phase.title for phase in state.phases[:2]] == [True, False], "etcd is converted first"
-    assert all("docker" in phase.title for phase in state.phases)
+    changes = [phase.title for phase in state.phases if phase.name in ("convert", "record-run-modes")]
+    assert ["etcd" in title for title in changes[:2]] == [True, False], "etcd is converted first"
+    assert all("docker" in title for title in changes)
 
 
 async def test_convert_survives_a_crash_at_every_journal_entry(running: Running) -> None:

@@ -7,7 +7,7 @@ import itertools
 from kubefort.model.cluster import LoadBalancer
 from kubefort.model.operation import LoadBalancerArguments
 
-from tests.support.coordinator.running import CONTROL_PLANES, Running
+from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
 
 
 async def test_endpoint_points_at_a_balancer_only_while_it_runs(running: Running) -> None:
@@ -17,7 +17,9 @@ async def test_endpoint_points_at_a_balancer_only_while_it_runs(running: Running
     kinds: tuple[LoadBalancer, ...] = ("none", "haproxy", "nginx", "none")
     for was, to in itertools.pairwise(kinds):
         seen = {name: len(host.specs) for name, host in hosts.items()}
-        state = await running.start("load-balancer", LoadBalancerArguments(to, was, run_mode="systemd"))
+        state = await running.start(
+            "load-balancer", LoadBalancerArguments(to, was, run_mode="systemd", gate=QUICK_GATE)
+        )
         ended = await running.end(state.id)
         assert (ended.status, ended.error) == ("succeeded", "")
         for name, host in hosts.items():

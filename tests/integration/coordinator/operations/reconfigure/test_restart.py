@@ -6,11 +6,13 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from kubefort.model.operation import RestartArguments
+from kubefort.model.operation import GateSettings, RestartArguments
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import NodeStatus
 from kubefort_coordinator.cluster.health.host_health import not_converged
 
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, Running
+from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
 
 
 def restart_times(running: Running, component: str) -> list[str]:
@@ -32,13 +34,17 @@ async def test_restart_is_rolling_and_repeatable(running: Running) -> None:
 
     coordinator.publisher.update_host = spy  # type: ignore[method-assign]
     running.fakes.etcd.log.clear()
-    first = await running.end((await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES))).id)
+    first = await running.end(
+        (await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
+    )
     assert (first.status, first.error) == ("succeeded", "")
     assert order == [*CONTROL_PLANES]
     assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
     (requested_at,) = {*restart_times(running, "etcd")}
     coordinator.clock = lambda: 2e9
-    second = await running.end((await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES))).id)
+    second = await running.end(
+        (await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
+    )
     assert (second.status, second.id != first.id) == ("succeeded", True)
     assert {*restart_times(running, "etcd")} == {"2033-05-18T03:33:20Z"} != {requested_at}
 
@@ -47,8 +53,8 @@ async def test_restart_waits_if_etcd_would_lose_quorum(running: Running) -> None
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     runner = running.world.server.runner
-    id = (await running.start("restart", RestartArguments("etcd", hosts=("cp-1",)))).id
-    await running.world.until(lambda: "2 are needed" in runner.state(id).phases[0].waiting_for)
+    id = (await running.start("restart", RestartArguments("etcd", hosts=("cp-1",), gate=QUICK_GATE))).id
+    await running.world.until(lambda: "2 are needed" in runner.state(id).phases[1].waiting_for)
     assert restart_times(running, "etcd") == ["", "", ""]
     running.fakes.etcd.sick.clear()
     assert (await running.end(id)).status == "succeeded"
@@ -74,7 +80,41 @@ async def test_restarting_a_worker_kubelet_needs_no_quorum(running: Running) -> 
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     ended = await running.end((await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))).id)
-    assert (ended.status, [(phase.name, phase.host) for phase in ended.phases]) == ("succeeded", [("restart", "w-1")])
+    assert (ended.status, [phase.name for phase in ended.phases]) == ("succeeded", ["record-health", "restart", "gate"])
+
+
+async def test_no_gate_blocks_the_restart_of_a_sick_etcd_member(running: Running) -> None:
+    await running.bootstrap()
+    running.fakes.etcd.sick.add("https://192.0.2.2:2379")
+    running.fakes.kubernetes.not_ready = "the kubelet has stopped posting its status"
+    id = (await running.start("restart", RestartArguments("etcd", hosts=("cp-2",), gate=QUICK_GATE))).id
+    await running.world.until(lambda: restart_times(running, "etcd")[1] != "")
+    running.fakes.etcd.sick.clear()
+    assert (await running.end(id)).status == "succeeded"
+
+
+async def test_workers_restart_in_batches_and_a_failed_gate_stops_the_rest(running: Running) -> None:
+    await running.bootstrap()
+    for name in ("w-2", "w-3"):
+        await running.end((await running.join(name, "worker"))[1])
+    workers, coordinator = ("w-1", "w-2", "w-3"), running.world.coordinator
+
+    def restarted() -> list[bool]:
+        return ["kubelet" in coordinator.records.require_host(name).restarts for name in workers]
+
+    def break_etcd(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+        if spec.restarts:
+            running.fakes.etcd.sick.add("https://192.0.2.2:2379")
+        return status
+
+    running.world.host_named("w-1").fault = break_etcd
+    gate = GateSettings(settle_s=0.0, timeout_s=0.0)
+    id = (await running.start("restart", RestartArguments("kubelet", hosts=workers, max_unavailable="2", gate=gate))).id
+    assert ((await running.end(id)).status, restarted()) == ("paused", [True, True, False])
+    running.world.host_named("w-1").fault = lambda spec, status: status
+    running.fakes.etcd.sick.clear()
+    running.world.server.runner.resume(id)
+    assert ((await running.end(id)).status, restarted()) == ("succeeded", [True, True, True])
 
 
 async def test_each_host_restarts_once_despite_a_crash_at_every_journal_entry(running: Running) -> None:
@@ -83,13 +123,13 @@ async def test_each_host_restarts_once_despite_a_crash_at_every_journal_entry(ru
     await world.stop()
     world.patch = killer.patch(running.fakes)
     await world.start()
-    id = (await running.start("restart", RestartArguments("kube-apiserver", hosts=CONTROL_PLANES))).id
+    id = (await running.start("restart", RestartArguments("kube-apiserver", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len({*restart_times(running, "kube-apiserver")}) == 1
     generations = [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES]
     again = await running.end(
-        (await running.start("restart", RestartArguments("kube-scheduler", hosts=CONTROL_PLANES))).id
+        (await running.start("restart", RestartArguments("kube-scheduler", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
     )
     assert again.status == "succeeded"
     assert [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES] == [

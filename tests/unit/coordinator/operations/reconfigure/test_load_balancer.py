@@ -13,7 +13,7 @@ import pytest
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import Cluster, LoadBalancer, Role
-from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.operation import GateSettings, LoadBalancerArguments
 from kubefort.model.spec import Balancer, NodeSpec
 from kubefort.model.status import Facts
 from kubefort.pki import identity
@@ -135,6 +135,7 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
         return [
             (phase.name, phase.kind, *phase.hosts) if isinstance(phase, StartBalancers) else (phase.name, phase.host)
             for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was), fleet.coordinator)
+            if phase.name not in ("record-health", "gate")
         ]
 
     first = ("add-endpoint-sans", "")
@@ -146,12 +147,19 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
         "stop-old-balancers",
     )
     after = [(name, "") for name in names]
-    assert phases("none", "haproxy") == [first, ("start-balancers", "haproxy", *HOSTS), *after]
+    assert phases("none", "haproxy") == [first, *(("start-balancers", "haproxy", name) for name in HOSTS), *after]
     assert phases("none", "local") == [first, ("start-balancers", "haproxy", "w1"), *after]
     assert phases("haproxy", "none") == [first, *after]
     assert phases("haproxy", "external") == [first, (CheckEndpoint.name, ""), *after]
     rolling = [((HandOverVirtualIP.name, name), ("start-balancers", "nginx", name)) for name in HOSTS]
     assert phases("haproxy", "nginx") == [first, *(phase for pair in rolling for phase in pair), *after]
+
+
+@pytest.mark.parametrize("to", ["none", "nginx"])
+async def test_nodes_switch_only_in_the_window(fleet: Fleet, to: LoadBalancer) -> None:
+    arguments = LoadBalancerArguments(to, "haproxy", gate=GateSettings(windows=("Sun 01:00-02:00",)))
+    names = [phase.name for phase in OPERATION_TYPE.phases(arguments, fleet.coordinator)]
+    assert names[names.index("use-load-balancer") - 1] == "gate"
 
 
 async def test_an_external_endpoint_must_lead_to_this_cluster(fleet: Fleet, tmp_path: Path) -> None:
