@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
-from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import RestartArguments
 
 from kubefort_coordinator import rollout
@@ -14,8 +11,6 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.restart import Restart, now
-from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
-from kubefort_coordinator.rollout.plan import SERVING
 from kubefort_coordinator.util.text import format_names
 
 
@@ -40,12 +35,6 @@ def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase
         return [Restart(hosts=batch, component=component, requested_at=requested_at)]
 
     return rollout.phases(arguments, coordinator, step, restarts=[component])
-
-
-def traffic_shift_phases(coordinator: Coordinator, host: str, components: Iterable[str]) -> tuple[Phase, ...]:
-    """Return the phases that shift API traffic away from the host, if restarting the components requires it."""
-    used = SERVING & {*components} and coordinator.records.require_host(host).role == CONTROL_PLANE
-    return shift_traffic_phases(coordinator, host) if used else ()
 
 
 def request_restart(coordinator: Coordinator, *components: str) -> None:

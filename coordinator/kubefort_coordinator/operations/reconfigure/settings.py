@@ -32,8 +32,8 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.operations.node import labels
 from kubefort_coordinator.operations.node.labels import LabelNode
 from kubefort_coordinator.operations.reconfigure import convert, restart
-from kubefort_coordinator.operations.reconfigure.convert_phases import record_run_modes
-from kubefort_coordinator.operations.reconfigure.load_balancer_phases import WaitForKubeProxy, wait_for_sans
+from kubefort_coordinator.operations.reconfigure.convert import record_run_modes
+from kubefort_coordinator.operations.reconfigure.load_balancer import WaitForKubeProxy, wait_for_sans
 from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.restart import now

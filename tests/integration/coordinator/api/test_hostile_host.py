@@ -210,6 +210,7 @@ async def test_host_cannot_pause_itself_by_claiming_to_have_diverged(world: Worl
         await world.until(lambda: coordinator.fencing.diverged_fields("w-1") == ["paused_until"])
         coordinator.fencing.force_sync("w-1")
         await second.write(hello(generation=900, spec=document.encode(forged)))
+        assert (await within(LONG, second.read())).routes
         assert (await within(LONG, second.read())).spec
     assert (coordinator.fencing.diverged_fields("w-1"), coordinator.hosts.is_paused("w-1")) == ([], False)
 

@@ -97,7 +97,7 @@ async def test_running_operation_fails_before_it_changes_a_paused_host(running: 
     coordinator.publisher.update_host = pausing  # type: ignore[method-assign]
     ended = await running.end((await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES))).id)
     assert (ended.status, "cp-2: paused" in ended.error) == ("failed", True)
-    assert [phase.status for phase in ended.phases] == ["done", "failed", "pending"]
+    assert [phase.status for phase in ended.phases if phase.name == "restart"] == ["done", "failed", "pending"]
     assert "etcd" not in coordinator.publisher.spec("cp-2").restarts
     await pause(running, "cp-2", 0.0)
     runner = running.world.server.runner

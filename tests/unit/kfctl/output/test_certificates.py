@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import msgspec
 import pytest
 from kfctl.output.certificates import page, rows
@@ -67,5 +65,5 @@ def test_rotate_ca_sends_its_flags(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert (result.exit_code, "Warning: the API is unavailable." in result.stderr) == (0, True), result.output
     (request,) = fake.requests("StartOperation")
     assert request.kind == "rotate"
-    assert json.loads(request.arguments) == {"keys": ["etcd"], "until": "accept"}
+    assert msgspec.json.decode(request.arguments, type=RotateArguments) == RotateArguments(("etcd",), "accept")
     assert RotateArguments(("etcd",), "accept").pods == "restart"
