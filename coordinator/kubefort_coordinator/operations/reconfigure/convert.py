@@ -29,9 +29,11 @@ from kubefort_coordinator.state.records import HostRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
 
-ORDER = (("kube-apiserver", "etcd"), ("kube-controller-manager", "kube-scheduler"), (PROXY,))
+GROUPS = (("kube-apiserver", "etcd"), ("kube-controller-manager", "kube-scheduler"), (PROXY,))
 """The components that are converted together. The API server goes first: this gracefully closes connections that
 outlived the move of the virtual IP, so that no request reaches an API server whose etcd member is down."""
+ORDER = tuple(name for group in GROUPS for name in group if name != PROXY)
+"""The order of the control-plane components on one host."""
 
 
 def resolve(arguments: ConvertArguments, coordinator: Coordinator) -> ConvertArguments:
@@ -64,7 +66,7 @@ def _has_mode(arguments: ConvertArguments, coordinator: Coordinator, host: str) 
 def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     def step(batch: rollout.Batch) -> Iterator[Phase]:
         available = components_of(coordinator.records.require_host(batch[0]).role)
-        for group in ORDER:
+        for group in GROUPS:
             if together := tuple(name for name in group if name in arguments.components and name in available):
                 phase = ConvertProxy if PROXY in together else Convert
                 yield phase(hosts=batch, components=together, to=arguments.to)
@@ -72,7 +74,7 @@ def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase
     def done(name: str) -> bool:
         return _has_mode(arguments, coordinator, name) and coordinator.records.require_host(name).attempt is None
 
-    ordered = tuple(name for group in ORDER for name in group if name in arguments.components)
+    ordered = tuple(name for group in GROUPS for name in group if name in arguments.components)
     return rollout.phases(
         arguments,
         coordinator,
