@@ -38,7 +38,7 @@ SECTIONS = {
         "apply": "Apply a changed cluster.yaml to the running cluster.",
         "upgrade": "Upgrade or roll back Kubernetes.",
         "self-upgrade": "Upgrade Kubefort itself on every host.",
-        "restart": "Restart a component on one host at a time.",
+        "restart": "Restart a component in a rollout.",
         "convert": "Change the run mode of components.",
         "vip": "Inspect or move the virtual IP of the API servers.",
         "load-balancer": "Configure the load balancer for the API servers.",
