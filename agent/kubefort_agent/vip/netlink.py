@@ -201,6 +201,7 @@ def _event(message: Any) -> LinkEvent | AddressRemoved:
 def _link(message: Any) -> Link:
     # pyroute2 decodes every hardware address as six bytes, even that of a tunnel or of InfiniBand.
     is_ethernet = message["ifi_type"] in (ARPHRD_ETHER, ARPHRD_LOOPBACK)
-    mac = bytes.fromhex(message.get_attr("IFLA_ADDRESS").replace(":", "")) if is_ethernet else b""
+    address = message.get_attr("IFLA_ADDRESS", "") if is_ethernet else ""  # The events of Wi-Fi drivers have none.
+    mac = bytes.fromhex(address.replace(":", ""))
     up = bool(message["flags"] & IFF_UP and message["flags"] & IFF_RUNNING)
     return Link(message["index"], message.get_attr("IFLA_IFNAME"), mac, up)

@@ -6,7 +6,9 @@ import contextlib
 import ctypes
 import gc
 import json
+import os
 import socket
+import struct
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -100,6 +102,16 @@ def test_links_are_found_and_their_changes_reported(kernel: Kernel) -> None:
     found = all_events(kernel)
     assert LinkEvent(INDEX, Link(INDEX, "e0", bytes.fromhex("020000000001"), up=False)) in found
     assert found[-1] == LinkEvent(INDEX, None)
+
+
+def test_link_event_without_a_hardware_address_is_read(kernel: Kernel) -> None:
+    """Send what net/wireless/wext-core.c sends after each scan: an Ethernet link that is up, with only its name."""
+    kernel.link("e0")
+    all_events(kernel)
+    body = struct.pack("=BxHiII", 0, 1, INDEX, 0x41, 0) + raw_netlink.attribute(3, b"e0\0")
+    with raw_netlink.connect(raw_netlink.ROUTE) as netlink, socket.socket(fileno=os.dup(kernel.fileno())) as events:
+        netlink.sendto(raw_netlink.message(16, 0, body), (events.getsockname()[0], 0))
+    assert LinkEvent(INDEX, Link(INDEX, "e0", b"", up=True)) in all_events(kernel)
 
 
 def test_a_storm_of_events_is_dropped_or_read_in_small_steps(kernel: Kernel) -> None:
