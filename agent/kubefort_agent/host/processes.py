@@ -48,13 +48,13 @@ async def listening(root: Path) -> set[int]:
 
 def named(name: str, root: Path = Path("/")) -> list[int]:
     """Return the PIDs that run the binary `name`."""
-    return [process.pid for process, words in _processes(root) if os.path.basename(words[0]) == name]
+    return [process.pid for process, words in _processes(name, root) if os.path.basename(words[0]) == name]
 
 
 def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
     """Return the PIDs that run the binary `name` with this argument, excluding their worker processes."""
     parents = {}
-    for process, words in _processes(root):
+    for process, words in _processes(name, root):
         title = " ".join(words).split()  # nginx sets a single title: "nginx: master process nginx -c ..."
         if argument in title and os.path.basename(title[0]).rstrip(":") == name:
             with contextlib.suppress(OSError), procfs(root):
@@ -82,20 +82,25 @@ def command_line(pid: int, root: Path) -> list[str]:
         return psutil.Process(pid).cmdline()
 
 
-def _processes(root: Path) -> list[tuple[psutil.Process, list[str]]]:
-    """Return the processes with their command lines. Those in other network namespaces are not Kubefort's."""
-    found, own = [], _network(root / "proc/self")
+def _processes(name: str, root: Path) -> list[tuple[psutil.Process, list[str]]]:
+    """Return the processes whose command line contains `name`. Those in other network namespaces are not Kubefort's.
+
+    Only these go to psutil, which needs 0.1 ms for each process: five times as long as it takes to skip one.
+    """
+    found, proc = [], root / "proc"
+    own = _network(f"{proc}/self")
     with procfs(root), contextlib.suppress(IndexError):  # psutil fails on a /proc without processes
         for pid in psutil.pids():
-            with contextlib.suppress(psutil.Error, OSError):
-                if _network(root / f"proc/{pid}") == own and (words := (process := psutil.Process(pid)).cmdline()):
+            with contextlib.suppress(psutil.Error, OSError), open(f"{proc}/{pid}/cmdline", "rb", buffering=0) as file:
+                is_candidate = name.encode() in file.read() and _network(f"{proc}/{pid}") == own
+                if is_candidate and (words := (process := psutil.Process(pid)).cmdline()):
                     found.append((process, words))
     return found
 
 
-def _network(directory: Path) -> str:
+def _network(directory: str) -> str:
     try:
-        return os.readlink(directory / "ns/net")
+        return os.readlink(f"{directory}/ns/net")
     except OSError:
         return ""
 
