@@ -22,12 +22,11 @@ ALLOWED = {
     "not leader",
     "not supported for learner",
     "required revision has been compacted",
-    # the API server, OpenSSL through gRPC, age, /proc/net/fib_trie, nft, nfpm
+    # the API server, OpenSSL through gRPC, age, nft, nfpm
     "namespaces ",
     "has expired",
     "not yet valid",
     "xcessive work",
-    "/32 host LOCAL",
     "hook input .*policy drop",
     "created package:",
     # the format of /proc/pressure

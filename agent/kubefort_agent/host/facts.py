@@ -135,20 +135,13 @@ def memory(root: Path) -> int:
     return 0
 
 
-def addresses(root: Path = Path("/")) -> tuple[str, ...]:
-    """Return the host's addresses, except loopback and link-local. IPv4 comes from the local routing table."""
-    found: list[str] = []
-    lines = _read(root / "proc/net/fib_trie").splitlines()
-    for before, line in itertools.pairwise(lines):
-        if "/32 host LOCAL" in line:
-            address = before.split()[-1]
-            if not address.startswith("127.") and address not in found:
-                found.append(address)
-    for line in _read(root / "proc/net/if_inet6").splitlines():
-        address, _, _, scope, *_ = line.split()
-        if scope == "00":  # global scope
-            found.append(str(ipaddress.IPv6Address(int(address, 16))))
-    return tuple(found)
+def addresses() -> tuple[str, ...]:
+    """Return the addresses of the host's interfaces, except loopback and IPv6 link-local ones, or () if unknown."""
+    with contextlib.suppress(OSError):
+        assigned = itertools.chain(*psutil.net_if_addrs().values())
+        found = dict.fromkeys(each.address for each in assigned if each.family in (socket.AF_INET, socket.AF_INET6))
+        return tuple(each for each in found if "%" not in each and not ipaddress.ip_address(each).is_loopback)
+    return ()
 
 
 def kubelet_files(root: Path) -> KubeletFiles:
@@ -168,7 +161,7 @@ def report(root: Path, address: str) -> Facts:
         machine_id=_read(root / "etc/machine-id").strip(),
         address=address,
         # The list is cut if it is long, as with IPVS, which assigns each Service's address to the host.
-        addresses=tuple(sorted(addresses(root), key=lambda each: each != address)),
+        addresses=tuple(sorted(addresses(), key=lambda each: each != address)),
         product_uuid=_read(root / "sys/class/dmi/id/product_uuid").strip(),
         os=os_release(root).get("PRETTY_NAME", ""),
         kernel=platform.release(),

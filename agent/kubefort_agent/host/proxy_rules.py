@@ -8,6 +8,8 @@ from pathlib import Path
 
 from kubefort.system.process import CommandFailed, run
 
+from kubefort_agent.host.routes import Routes
+
 IPVS_DEVICE = "kube-ipvs0"
 
 _SHARED = r"nat/KUBE-(SERVICES|POSTROUTING)|filter/KUBE-(FORWARD|PROXY-FIREWALL)"
@@ -45,7 +47,7 @@ def removal(saved: str, mode: str) -> str:
 
 
 async def remove_except(mode: str, root: Path) -> None:
-    """Remove the rules of all modes but `mode`. Safe while kube-proxy runs in `mode`. Raises CommandFailed."""
+    """Remove the rules of all modes but `mode`. Safe while kube-proxy runs in `mode`. Raises KubefortError."""
     for binary in ("iptables", "ip6tables"):
         if script := removal(await _output(f"{binary}-save"), mode):
             await run(f"{binary}-restore", "-w", "--noflush", stdin=script.encode(), timeout=60)
@@ -61,7 +63,7 @@ async def remove_tables_and_ipvs(mode: str, root: Path) -> None:
         await _output("ipvsadm", "--clear")
         for name in filter(_IPSETS.fullmatch, (await _output("ipset", "list", "-name")).split()):
             await _output("ipset", "destroy", name)
-        await run("ip", "link", "delete", IPVS_DEVICE, timeout=30)
+        await Routes().remove_link(IPVS_DEVICE)
 
 
 async def _output(*command: str) -> str:

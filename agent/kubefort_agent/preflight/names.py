@@ -41,7 +41,7 @@ async def _resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:
     # The first matching entry wins.
     hint = f"sed -i '1i {entry}' /etc/hosts" if answers else f"echo '{entry}' >> /etc/hosts"
     answers = answers or await _resolve(name)
-    if {spec.node.address, *facts.addresses(host.root)} & set(answers):
+    if {spec.node.address, *facts.addresses()} & set(answers):
         return []
     message = f"{name} resolves to {', '.join(answers)}" if answers else f"{name} not found in /etc/hosts or DNS"
     if answers:

@@ -42,7 +42,7 @@ async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def own_address(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that this host has its advertise address, and the addresses that its components listen on (Address)."""
-    assigned = facts.addresses(host.root)
+    assigned = facts.addresses()
     needed = [("advertise address", spec.node.address, "join again with the correct --advertise-address")]
     for name, flag, address in fixed_addresses(spec.cluster) if spec.is_control_plane else ():
         needed.append((f"{name}'s --{flag}", address, f"write {HOST_ADDRESS} instead in cluster.yaml"))

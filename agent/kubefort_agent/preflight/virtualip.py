@@ -24,7 +24,7 @@ async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
     if vip is None or not spec.is_control_plane:
         return []
     address = vip.address.partition("/")[0]
-    if address in facts.addresses(host.root):
+    if address in facts.addresses():
         message = f"virtual IP {address} is already assigned to this host"
         return [Check("VirtualIP-Address", "error", message, f"ip address del {address} dev DEVICE")]
     if (":" in address) != (":" in spec.node.address):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+from pathlib import Path
 
 import pytest
 
 PREPARE = """
-import asyncio, os, subprocess, sys, textwrap
-from kubefort_agent.host import firewall
+import asyncio, os, pathlib, subprocess, sys, textwrap
+from kubefort_agent.host import facts, firewall, proxy_rules
 from kubefort_agent.host.routes import Routes
 
 def sh(text):
@@ -43,6 +44,33 @@ def test_device_is_removed_if_it_exists() -> None:
         """
     )
     assert output == "False"
+
+
+def test_ipvs_device_is_removed_with_its_mode(tmp_path: Path) -> None:
+    (tmp_path / "sys/class/net/kube-ipvs0").mkdir(parents=True)
+    output = inside(
+        f"""
+        sh("ip link add kube-ipvs0 type veth")
+        for mode in ("ipvs", "iptables"):
+            asyncio.run(proxy_rules.remove_tables_and_ipvs(mode, pathlib.Path("{tmp_path}")))
+            print("kube-ipvs0" in sh("ip link"))
+        """
+    )
+    assert output.split() == ["True", "False"]
+
+
+def test_addresses_include_labels_and_links_that_are_down_but_not_loopback_or_link_local() -> None:
+    output = inside(
+        """
+        sh("ip address add 192.0.2.9/24 dev e0 label e0:1")
+        sh("ip address add fe80::9/64 dev e0")
+        sh("ip link add e2 type veth")
+        sh("ip address add 198.51.100.1 peer 198.51.100.2 dev e2")
+        sh("ip address add 192.0.2.1/32 dev lo")
+        print(*sorted(facts.addresses()))
+        """
+    )
+    assert output == "192.0.2.1 192.0.2.9 198.51.100.1 2001:db8::1"
 
 
 def test_chains_match_the_iptables_output_and_are_removed() -> None:

@@ -44,6 +44,12 @@ def agent_checks() -> Checks:
     return no_checks
 
 
+@pytest.fixture(autouse=True)
+def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep real agents from reporting the addresses of this machine, which are not those of their hosts."""
+    monkeypatch.setattr("kubefort_agent.host.facts.addresses", lambda: ())
+
+
 @pytest.fixture
 async def agent(world: World, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
     """Run a connected agent for cp-1, and yield the root directory of its host."""

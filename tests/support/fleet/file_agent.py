@@ -9,6 +9,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 from kubefort.model.spec import NodeSpec
@@ -39,7 +40,8 @@ async def run(directory: Path, name: str, coordinator: str) -> None:
     identities = msgspec.json.decode((directory / "identities.json").read_bytes(), type=dict[str, Identity])
     identities[name].save(host.path(paths.IDENTITY))
     files.write(host.path(paths.AGENT_CONFIG), f"coordinator: ['{coordinator}:{paths.FLEET_PORT}']\n")
-    await Agent(OnlyFiles(), preflight, host.root).run()
+    with mock.patch("kubefort_agent.host.facts.addresses", return_value=()):  # The enrolled address is made up.
+        await Agent(OnlyFiles(), preflight, host.root).run()
 
 
 if __name__ == "__main__":

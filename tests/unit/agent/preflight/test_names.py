@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, facts
 from kubefort_agent.preflight.names import host_name
 
 from tests.support.agent.binaries import FakeBinaries
@@ -20,6 +20,7 @@ SPEC = NodeSpec(1, Cluster("v1.36.2"), Node("n1.example.org", "192.0.2.1", "work
 @pytest.fixture(autouse=True)
 def own_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "n1.example.org")
+    monkeypatch.setattr(facts, "addresses", lambda: ("2001:db8::1",))
 
 
 @pytest.mark.parametrize(
@@ -65,9 +66,8 @@ async def test_hostname_that_resolves_to_loopback_is_a_warning(host: Host, place
     ],
 )
 async def test_hostname_must_resolve_to_this_host(
-    host: Host, place: Place, binaries: FakeBinaries, answer: str, expected: str
+    host: Host, binaries: FakeBinaries, answer: str, expected: str
 ) -> None:
-    place("/proc/net/if_inet6", "20010db8000000000000000000000001 02 40 00 80 eth0\n")
     binaries.add("getent", f"print('{answer}   STREAM n1.example.org') if {answer!r} else sys.exit(2)")
     found = await host_name(host, SPEC)
     assert [check.hint for check in found] == (["echo '192.0.2.1 n1.example.org' >> /etc/hosts"] if expected else [])

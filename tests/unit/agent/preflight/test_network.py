@@ -8,7 +8,7 @@ import pytest
 from kubefort.model.cluster import Cluster, ComponentSettings, VirtualIP
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.vip import ObservedRouter, VipProbe
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, facts
 from kubefort_agent.preflight import firewall, network, virtualip
 
 from tests.support.agent.binaries import FakeBinaries
@@ -82,19 +82,20 @@ async def test_overlap_that_works_is_a_warning(
     assert [check.severity for check in await network.subnets(host, spec)] == severities
 
 
-async def test_listen_address_must_be_assigned_to_a_control_plane_host(host: Host, place: Place) -> None:
-    place("/proc/net/fib_trie", "           |-- 192.0.2.1\n              /32 host LOCAL\n")
+async def test_listen_address_must_be_assigned_to_a_control_plane_host(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(facts, "addresses", lambda: ("192.0.2.1",))
     for address, errors in (("192.0.2.1", 0), ("${KUBEFORT_HOST_ADDRESS}", 0), ("192.0.2.2", 1)):
         components = {"kube-scheduler": ComponentSettings(extra_args={"bind-address": address})}
         spec = msgspec.structs.replace(MASTER, cluster=Cluster("v1.36.2", components=components))
         assert len(await network.own_address(host, spec)) == errors
 
 
-async def test_advertise_address_must_be_assigned_to_host(host: Host, place: Place) -> None:
-    place("/proc/net/fib_trie", "           |-- 192.0.2.1\n              /32 host LOCAL\n")
+async def test_advertise_address_must_be_assigned_to_host(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(facts, "addresses", lambda: ("192.0.2.1",))
     assert await network.own_address(host, WORKER) == []
-    place("/proc/net/fib_trie", "           |-- 192.0.2.7\n              /32 host LOCAL\n")
-    place("/proc/net/if_inet6", f"{'0' * 31}1 01 80 10 80 lo\n20010db8{'0' * 23}1 02 40 00 80 eth0\n")
+    monkeypatch.setattr(facts, "addresses", lambda: ("192.0.2.7", "2001:db8::1"))
     (check,) = await network.own_address(host, WORKER)
     assert "192.0.2.7, 2001:db8::1" in check.message
     over_ipv6 = msgspec.structs.replace(WORKER, node=Node("n1", "2001:db8::1", "worker"))
@@ -240,11 +241,11 @@ def test_only_a_member_may_hold_the_virtual_ip() -> None:
     assert virtualip.holder(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, observed) == []
 
 
-async def test_unusable_virtual_ip_is_reported(host: Host, place: Place) -> None:
+async def test_unusable_virtual_ip_is_reported(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     place("/proc/net/route", ROUTES)
     (nowhere,) = await virtualip.virtual_ip(host, MASTER)
     assert (nowhere.name, "vip.interface" in nowhere.hint) == ("VirtualIP-Interface", True)
-    place("/proc/net/fib_trie", "           |-- 192.0.2.100\n              /32 host LOCAL\n")
+    monkeypatch.setattr(facts, "addresses", lambda: ("192.0.2.100",))
     (own,) = await virtualip.virtual_ip(host, MASTER)
     assert "already assigned" in own.message
     other = msgspec.structs.replace(MASTER, cluster=Cluster("v1.36.2", vip=VirtualIP("2001:db8::100")))
