@@ -8,10 +8,10 @@ import gc
 _M_ARENA_MAX = -8  # malloc.h
 
 
-def limit_arenas(limit: int = 2) -> None:
-    """Limit the number of glibc arenas, because each one retains its own free pages. Call this at startup."""
+def limit_arenas() -> None:
+    """Limit glibc to two arenas, because each one retains its own free pages. Call this at startup."""
     try:
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, limit)
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
     except (AttributeError, OSError):
         return
 

@@ -22,11 +22,6 @@ _TTL = 64
 _SO_SNDBUFFORCE = 32
 
 
-def flow(server: bytes, server_port: int, client: bytes, client_port: int) -> bytes:
-    """Build a flow from packed addresses of one family."""
-    return server + client + struct.pack("!HH", server_port, client_port)
-
-
 def addresses(one: bytes) -> tuple[bytes, bytes]:
     """Return the packed server address and client address of a flow."""
     size = (len(one) - 4) // 2

@@ -1,9 +1,11 @@
 from __future__ import annotations
 
+import struct
+
 import msgspec
 import pytest
 from kubefort.model.vip import VipAuth, VipFile, VipKey
-from kubefort_agent.vip import flow_messages, tickle
+from kubefort_agent.vip import flow_messages
 from kubefort_agent.vip.auth import AuthError
 from kubefort_agent.vip.flow_messages import FLOWS, SUBSCRIBE, Codec, KnownFlows, Message
 
@@ -16,7 +18,7 @@ SIGNED = msgspec.structs.replace(
 
 
 def flows(*ports: int, list_id: int = 1, session: bytes = bytes(8)) -> Message:
-    return Message(FLOWS, session, list_id, 12, b"".join(tickle.flow(A, 6443, C, port) for port in ports))
+    return Message(FLOWS, session, list_id, 12, b"".join(A + C + struct.pack("!HH", 6443, port) for port in ports))
 
 
 def ports(known: KnownFlows) -> list[int]:
