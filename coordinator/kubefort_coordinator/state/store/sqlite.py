@@ -29,16 +29,14 @@ CREATE TABLE IF NOT EXISTS documents (
     body BLOB NOT NULL,
     UNIQUE (kind, name)
 );
-CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY AUTOINCREMENT, body BLOB NOT NULL);
+CREATE TABLE IF NOT EXISTS events (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    body BLOB NOT NULL,
+    owner TEXT NOT NULL,
+    size INTEGER NOT NULL
+);
+CREATE INDEX IF NOT EXISTS events_by_owner ON events (owner, number, size);
 """
-_EVENT_OWNERS = f"""
-BEGIN;
-ALTER TABLE events ADD COLUMN owner TEXT NOT NULL DEFAULT '';
-ALTER TABLE events ADD COLUMN size INTEGER NOT NULL DEFAULT {MIN_EVENT_BYTES};
-CREATE INDEX events_by_owner ON events (owner, number, size);
-COMMIT;
-"""
-"""Added separately, so that older databases and backups still open."""
 
 
 def copy_database(path: Path) -> bytes:
@@ -72,8 +70,6 @@ class SqliteStore:
             self._database.execute("PRAGMA synchronous=FULL")
             self._database.execute("PRAGMA temp_store=MEMORY")  # the service can write only to its state directory
             self._database.executescript(_SCHEMA)
-            if not self._database.execute("SELECT 1 FROM sqlite_master WHERE name='events_by_owner'").fetchone():
-                self._database.executescript(_EVENT_OWNERS)
         except KubefortError:
             self._database.close()
             raise

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import sqlite3
 from pathlib import Path
 
 import pytest
@@ -39,14 +37,3 @@ def test_unchanged_record_does_not_notify(store: SqliteStore) -> None:
     for address, expected in (("192.0.2.1", 1), ("192.0.2.1", 1), ("192.0.2.2", 2)):
         records.put_settings(Settings(address))
         assert len(changes) == expected
-
-
-def test_a_database_from_before_event_quotas_keeps_its_events(tmp_path: Path) -> None:
-    with contextlib.closing(sqlite3.connect(tmp_path / "old.db")) as old:
-        old.executescript(
-            "CREATE TABLE events (number INTEGER PRIMARY KEY AUTOINCREMENT, body BLOB NOT NULL);"
-            "INSERT INTO events (body) VALUES (x'61');"
-        )
-    with contextlib.closing(SqliteStore(tmp_path / "old.db")) as store:
-        store.add_event(b"b", "w-1")
-        assert store.events() == [(1, b"a"), (2, b"b")]
