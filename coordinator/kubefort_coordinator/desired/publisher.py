@@ -101,6 +101,8 @@ class Publisher:
         """Handle a write to the store: for a host or a spec, wake the host's stream."""
         if kind == "host":
             self._written[name] = None
+            if name in self.published and self._records.host(name) is None:
+                del self.published[name]
         if kind in ("host", "spec") and name in self._notifiers:
             self._notifiers[name].notify()
 

@@ -72,6 +72,7 @@ def test_join_and_removal_of_a_worker_cost_the_same_in_any_fleet(tmp_path: Path)
             coordinator.publisher.update_host("h999", stage="absent")
             with coordinator.publisher.transaction():
                 coordinator.records.delete_host("h999")
+        assert len(coordinator.publisher.published) == size
         costs.append(counts)
     assert costs[0] == costs[1]
     assert (costs[0]["renders"], costs[0]["scans"]) == (4 + 3, 0)
