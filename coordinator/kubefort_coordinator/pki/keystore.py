@@ -89,6 +89,8 @@ class Pki:
             if given and name in given:
                 self.import_secret(f"pki/{stem}.key", given[name].key)
                 self.import_secret(f"pki/{stem}.crt", given[name].certificate)
+                if not given[name].key and name != "front-proxy":
+                    self.client_key(name, algorithm)  # its first use could not wait for a thread
             elif key_file.exists() and not key_file.read_bytes():  # an earlier attempt used an external CA
                 files.remove(key_file.with_suffix(".crt"))
                 files.remove(key_file)
@@ -110,7 +112,7 @@ class Pki:
     def client_key(self, name: CAName, algorithm: KeyAlgorithm) -> str:
         """Return the key for the coordinator's client certificate from an external CA. Create it if it is missing."""
         path = f"pki/cluster/coordinator-{name}.key"
-        self._make(path, lambda: identity.new_key(algorithm))
+        self._make_key(path, algorithm)
         return self._read(path).decode()
 
     def ensure_key(self, key: Key, version: int, algorithm: KeyAlgorithm) -> None:

@@ -11,7 +11,10 @@ import grpc
 import pytest
 from kubefort.model.cluster import ComponentSettings
 from kubefort.pki import identity
+from kubefort.pki.ca import CertificateAuthority
 from kubefort_coordinator.artifacts.bundles import Bundles
+from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.util import off_loop
 
 from tests.support.coordinator.running import arguments, events, serving
 from tests.support.coordinator.world import LONG
@@ -70,3 +73,18 @@ async def test_requests_are_answered_while_the_cluster_keys_are_generated(
         await stall.release_after(lambda: events(running))
         assert (await request).status == "running"
         assert len(running.world.coordinator.records.operations()) == 1
+
+
+async def test_the_client_keys_for_an_external_ca_are_generated_in_a_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pki, new_key = Pki(tmp_path), identity.new_key
+    external = CertificateAuthority(CertificateAuthority.from_key(new_key(), "external").certificate, "")
+
+    def in_thread(algorithm: str) -> str:
+        assert threading.current_thread() is not threading.main_thread()
+        return new_key()
+
+    monkeypatch.setattr(identity, "new_key", in_thread)
+    await off_loop.run(lambda: pki.ensure_cluster_keys("RSA-4096", {"kubernetes": external, "etcd": external}))
+    assert pki.client_key("kubernetes", "RSA-4096") != pki.client_key("etcd", "RSA-4096")
