@@ -35,8 +35,14 @@ class Members:
 
     def start(self, *indexes: int) -> Process:
         """Start the last of `indexes` as a member of a cluster of all of them."""
+        return self._start(indexes[-1], indexes, "new" if len(indexes) == 1 else "existing")
+
+    def start_all(self) -> list[Process]:
+        """Start a new cluster of three members."""
+        return [self._start(index, (0, 1, 2), "new") for index in range(3)]
+
+    def _start(self, last: int, indexes: tuple[int, ...], state: str) -> Process:
         cluster = ",".join(f"m{i}={self.peer_url(i)}" for i in indexes)
-        last = indexes[-1]
         argv = etcd_argv(
             self.binary,
             f"m{last}",
@@ -44,7 +50,7 @@ class Members:
             self.client_ports[last],
             self.peer_ports[last],
             cluster,
-            "new" if len(indexes) == 1 else "existing",
+            state,
         )
         self.processes[last] = Process(self.directory / f"m{last}.log", *argv)
         return self.processes[last]

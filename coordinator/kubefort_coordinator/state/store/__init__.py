@@ -19,7 +19,7 @@ class Store(Protocol):
         ...
 
     async def durable(self) -> None:
-        """Wait until all earlier writes are durable. Raises Unavailable if they may never be."""
+        """Wait until all earlier writes are durable. Raises Unavailable if this is no longer the leader."""
         ...
 
     def transaction(self) -> AbstractContextManager[None]:

@@ -99,10 +99,9 @@ class EtcdStore(SqliteStore):
 
     async def durable(self) -> None:
         written = self._written
-        while self._accepted < written:
-            if self._failure:
-                raise _not_leader(self._failure)
+        while self._accepted < written and not self._failure:
             await self._progress.wait(self._progress.count)
+        self._require_leader()  # also without a write: after a freeze, another coordinator may be acting already
 
     @property
     def applied_index(self) -> Head:
@@ -153,8 +152,7 @@ class EtcdStore(SqliteStore):
             with self._recording() as changes:
                 yield
                 if changes:
-                    if not self.is_leader:
-                        raise _not_leader(self._failure or _EXPIRED)
+                    self._require_leader()
                     self._with_commit(self)
             if changes:
                 self._writer = self._writer or asyncio.create_task(self._replicate())
@@ -215,6 +213,11 @@ class EtcdStore(SqliteStore):
             if not self.is_durable:  # SQLite may have rolled back the open transaction
                 self._fail(error.message)
             raise
+
+    def _require_leader(self) -> None:
+        if not self.is_leader:
+            hint = "try again: a new leader is elected within seconds"
+            raise Unavailable(f"this coordinator is no longer the leader: {self._failure or _EXPIRED}", hint)
 
     def _fail(self, why: str) -> None:
         if not self._failure:
@@ -306,11 +309,6 @@ class EtcdStore(SqliteStore):
             except (InvalidTag, ValueError) as error:
                 raise KubefortError(f"{self._keys.prefix}{name} in etcd was not written by a coordinator") from error
         return msgspec.msgpack.decode(b"".join(parts), type=list[Change])
-
-
-def _not_leader(why: str) -> Unavailable:
-    hint = "try again: a new leader is elected within seconds"
-    return Unavailable(f"this coordinator is no longer the leader: {why}", hint)
 
 
 def _compress(data: bytes) -> bytes:

@@ -45,9 +45,9 @@ class Hosts:
         pems = members.ca.certificate, members.user.certificate, members.user.key
         self.keys = Keyspace(lambda: ((members.endpoint(1), members.endpoint(0)), *pems), f"{directory}/")
         self.directory, self.stores = directory, list[EtcdStore]()
-        until("etcd answers", self._answers, 120)
+        until("etcd answers", self.answers, 120)
 
-    def _answers(self) -> bool:
+    def answers(self) -> bool:
         with contextlib.suppress(Unavailable):
             return not self.keys.get(LEADER)
         return False
@@ -151,6 +151,14 @@ async def test_only_the_leader_can_write(hosts: Hosts) -> None:
         (await hosts.follower()).put("host", "a", b"1")
 
 
+async def test_leader_without_a_lease_may_not_act_even_if_it_wrote_nothing(hosts: Hosts) -> None:
+    store = await hosts.leader()
+    await store.durable()
+    hosts.resign()
+    with pytest.raises(Unavailable, match="no longer the leader"):
+        await store.durable()
+
+
 async def test_leader_that_lost_its_lease_unnoticed_cannot_write(hosts: Hosts) -> None:
     store = await hosts.leader()
     store.put("host", "a", b"1")
@@ -218,6 +226,33 @@ async def test_write_with_lost_response_is_applied_once(hosts: Hosts, monkeypatc
     await store.durable()
     store.add_event(b"2")
     assert [body for _, body in (await hosts.follower()).events()] == [b"1", b"2"]
+
+
+async def test_commits_survive_the_loss_of_the_etcd_member_that_they_use(
+    hosts: Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd, "TIMEOUT_S", 120.0)  # an election can take long on a busy machine
+    (tmp_path / "etcd").mkdir()
+    three = Members(tmp_path / "etcd")
+    pems = three.ca.certificate, three.user.certificate, three.user.key
+    hosts.keys.close()
+    hosts.keys.access = lambda: ([three.endpoint(index) for index in (1, 0, 2)], *pems)
+    with contextlib.ExitStack() as stack:
+        for process in three.start_all():
+            stack.callback(process.stop)
+        until("etcd answers", hosts.answers, 120)
+        store = await hosts.leader()
+        for number in range(20):
+            store.add_event(b"%d" % number)
+            await asyncio.sleep(0)  # the commit is on its way
+            if number == 10:
+                os.kill(three.processes[(1, 0, 2)[hosts.keys._index]].pid, signal.SIGKILL)
+            store.put("host", "a", b"%d" % number)
+            await store.durable()
+        successor = await hosts.leader()
+        assert [body for _, body in successor.events()] == [b"%d" % number for number in range(20)]
+        assert successor.items("host") == [("a", b"19")]
+        hosts.resign()
 
 
 async def test_follower_behind_the_log_reloads_the_full_state(hosts: Hosts) -> None:
