@@ -127,7 +127,7 @@ async def create(coordinator: Coordinator, name: str = "", series: str = retenti
             name = name or _free_name(coordinator, series)
             record = msgspec.structs.replace(found, name=name, created=found.verified, kubernetes_version=version)
             record = await _store(coordinator, plain, record)
-    _drop_expired(coordinator)
+    await _drop_expired(coordinator)
     return record
 
 
@@ -249,7 +249,7 @@ def how_to_recover(record: SnapshotRecord) -> str:
     return f"copy {file} from a control-plane host and run `kfctl etcd snapshot add FILE`{fetch}"
 
 
-def delete(coordinator: Coordinator, name: str) -> bool:
+async def delete(coordinator: Coordinator, name: str) -> bool:
     """Delete a snapshot from the coordinator and from the hosts' specs, and return whether there was one."""
     file, found = f"{name}{SNAPSHOT_SUFFIX}", False
     with coordinator.publisher.transaction():
@@ -258,7 +258,7 @@ def delete(coordinator: Coordinator, name: str) -> bool:
             found |= rest != host.snapshots
             coordinator.publisher.update_host(host.name, snapshots=rest)
         found |= coordinator.records.delete_snapshot(name)
-    return files.remove(directory(coordinator) / file) or found
+    return await _remove_file(coordinator, name) or found
 
 
 async def collect(coordinator: Coordinator, host: HostRecord) -> None:
@@ -376,7 +376,7 @@ async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> No
         files.set_aside(file, f"{new.name}-replaced{SNAPSHOT_SUFFIX}")
 
 
-def _drop_expired(coordinator: Coordinator) -> None:
+async def _drop_expired(coordinator: Coordinator) -> None:
     """Delete expired snapshots, including files without a record."""
     records = coordinator.records.snapshots()
     names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
@@ -384,6 +384,14 @@ def _drop_expired(coordinator: Coordinator) -> None:
     kept = {each.name for each in records if each.imported} | being_restored(coordinator).keys()
     if upgrade := coordinator.records.require_cluster().upgrade:  # the last resort if a rollback is impossible
         kept.add(upgrade.snapshot)
-    for name in expired(coordinator, names, usable(coordinator)) - kept:
+    gone = expired(coordinator, names, usable(coordinator)) - kept
+    for name in gone:  # all before the first wait, during which a restore could choose one
         coordinator.records.delete_snapshot(name)
-        files.remove(directory(coordinator) / f"{name}{SNAPSHOT_SUFFIX}")
+    for name in gone:
+        await _remove_file(coordinator, name)
+
+
+async def _remove_file(coordinator: Coordinator, name: str) -> bool:
+    """Delete a snapshot's file once its record cannot come back, and return whether it existed."""
+    await coordinator.records.store.durable()
+    return await asyncio.to_thread(files.remove, directory(coordinator) / f"{name}{SNAPSHOT_SUFFIX}")

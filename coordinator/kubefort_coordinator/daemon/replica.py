@@ -125,7 +125,7 @@ class Replica:
     def close(self) -> None:
         self.resign()
         self.store.close()
-        self._keys.close()
+        self._keys.shut_down()
 
     def _may_start_log(self) -> bool:
         """Return whether this replica may start an empty log: only the migrated state has this epoch already."""

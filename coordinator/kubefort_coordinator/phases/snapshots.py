@@ -146,7 +146,7 @@ class DeleteSnapshot(Phase):
         return f"Delete snapshot {self.snapshot} from the coordinator, the control-plane hosts and S3"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        found = snapshots.delete(coordinator, self.snapshot)
+        found = await snapshots.delete(coordinator, self.snapshot)
         if coordinator.records.require_cluster().cluster.etcd_snapshots.s3 is not None:
             found |= await snapshots_s3.delete(coordinator, self.snapshot)
         if not found:

@@ -92,6 +92,11 @@ class Keyspace:
             self._channel.close()
         self._channel = None
 
+    def shut_down(self) -> None:
+        """Close the connection, and end the thread of `in_thread` when its work is done."""
+        self.close()
+        self._thread.shutdown(wait=False)
+
     def _key(self, name: str) -> bytes:
         return f"{self.prefix}{name}".encode()
 

@@ -107,7 +107,7 @@ async def test_an_import_keeps_its_name_and_neither_expires_nor_expires_others(
     file = shutil.copy(
         snapshots.path(coordinator, await snapshots.create(coordinator, "a")), tmp_path / f"{name}.db.gz.age"
     )
-    snapshots.delete(coordinator, "a")
+    await snapshots.delete(coordinator, "a")
     added = await snapshots.add(coordinator, Path(file))
     scheduled = [await snapshots.create(coordinator, series=retention.SCHEDULED) for _ in range(3)]
     assert (added.name, {*coordinator.records.snapshots()}) == (name, {added, *scheduled[1:]})

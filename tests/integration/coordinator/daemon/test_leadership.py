@@ -8,6 +8,7 @@ import os
 import platform
 import shutil
 import signal
+import threading
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ from kubefort.model.status import Condition, NodeStatus, Pending
 from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort_coordinator.clients.etcd import election, keyspace
-from kubefort_coordinator.cluster import replication
+from kubefort_coordinator.cluster import replication, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon import leadership
@@ -308,6 +309,27 @@ async def test_nothing_leaves_the_coordinator_before_etcd_has_it(cluster: Replic
     successor = await cluster.wait(lambda each: each is not coordinator)
     assert successor.records.require_host("w-1").restarts == {"kubelet": "now"}
     assert host.specs[-1].generation <= successor.publisher.spec("w-1").generation
+
+
+async def test_a_snapshot_keeps_its_file_until_etcd_has_its_deletion(cluster: Replicated) -> None:
+    coordinator, process = cluster.world.coordinator, cluster.members.processes[0]
+    file = snapshots.path(coordinator, await snapshots.create(coordinator, "a"))
+    os.kill(process.pid, signal.SIGSTOP)
+    try:
+        deletion = asyncio.create_task(snapshots.delete(coordinator, "a"))
+        await asyncio.wait({deletion}, timeout=0.5)
+        assert (coordinator.records.snapshots(), file.exists()) == ([], True)
+    finally:
+        os.kill(process.pid, signal.SIGCONT)
+    assert (await deletion, file.exists()) == (True, False)
+
+
+async def test_a_closed_replica_leaves_no_thread(cluster: Replicated) -> None:
+    """While etcd is down, a follower makes a new replica twice a second."""
+    replica = cluster.follower()
+    thread = await replica.in_thread(threading.current_thread)
+    await replica.in_thread(replica.close)
+    await within(LONG, until(lambda: not thread.is_alive()))
 
 
 async def test_full_etcd_is_repaired_without_a_leader(cluster: Replicated) -> None:

@@ -81,7 +81,7 @@ async def test_an_import_is_described_by_the_latest_values_in_the_file(real: Coo
         await etcd.put("/registry/configmaps/default/a", b"k8s:enc:secretbox:v1:forged:\nkubernetesVersion: v1.9.0\n")
     own = await snapshots.create(real, "a")
     encryption.decrypt_file(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
-    snapshots.delete(real, "a")
+    await snapshots.delete(real, "a")
     added = await snapshots.add(real, tmp_path / "plain.db")
     assert (added.kubernetes_version, added.encryption_keys) == ("v1.32.1", ("secretbox:key2",))
     content = (tmp_path / "plain.db").read_bytes()
