@@ -31,8 +31,9 @@ def status(context: click.Context, output: Output) -> None:
       kfctl vip status
     """
     from kubefort.diagnosis.cluster import healthy
-    from kubefort.diagnosis.vip import holders, is_holder_unknown, members
+    from kubefort.diagnosis.vip import holder_fault, members
     from kubefort.model.fleet import CONTROL_PLANES, HostQuery
+    from kubefort.model.health import Reason
 
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
@@ -46,9 +47,10 @@ def status(context: click.Context, output: Output) -> None:
         echo_json(document(overview))
     else:
         click.echo(page(overview))
-    has_vip = overview.cluster is not None and overview.cluster.vip is not None
-    only_slow = is_holder_unknown(overview) and all(each.connected for each in members(overview))
-    if (has_vip and len(holders(overview)) != 1 and not only_slow) or not healthy(overview.service_problems):
+    seen = members(overview)
+    fault = holder_fault(seen) if overview.cluster and overview.cluster.vip else None
+    only_slow = fault == Reason.UNKNOWN and all(each.connected for each in seen)  # a disconnected host is an error
+    if (fault and not only_slow) or not healthy(overview.service_problems):
         context.exit(FAILED)
 
 

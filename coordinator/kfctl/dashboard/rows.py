@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kubefort.diagnosis import vip
+from kubefort.diagnosis.cluster import FLEET_CA_WARNING_S
+from kubefort.model.concerns import EXPIRES_SOON_S
 from kubefort.model.health import Problem
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Event
@@ -104,14 +106,16 @@ def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None
     """Return the certificates of `hosts` by expiry; with `overview`, also the fleet CAs and the fleet's earliest."""
     found = [(each.name, state) for each in hosts if each.status for state in each.status.certificates]
     found += [("", each) for each in overview.fleet_cas] if overview else []
-    rows = {
-        (name, c.name): {"host": name, "name": c.name, "notAfter": c.not_after, "issuer": c.issuer, "served": served(c)}
-        for name, c in found
-    }
+    rows = {(host, c.name): _certificate(host, c.name, c.not_after, c.issuer, served(c)) for host, c in found}
     if overview and (first := overview.summary.earliest_expiry):
-        row = {"host": first.host, "name": first.name, "notAfter": first.not_after, "issuer": "", "served": ""}
-        rows.setdefault((first.host, first.name), row)
+        rows.setdefault((first.host, first.name), _certificate(first.host, first.name, first.not_after))
     return sorted(rows.values(), key=lambda row: (row["notAfter"], row["host"], row["name"]))
+
+
+def _certificate(host: str, name: str, not_after: float, issuer: str = "", state: str = "") -> Data:
+    """`warnAfter` is the time from which the certificate is a finding. A fleet CA has no `host`."""
+    times = {"notAfter": not_after, "warnAfter": not_after - (EXPIRES_SOON_S if host else FLEET_CA_WARNING_S)}
+    return {"host": host, "name": name, **times, "issuer": issuer, "served": state}
 
 
 def snapshots(overview: Overview, limit: int) -> Data:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kubefort.diagnosis.cluster import findings, healthy, newest_snapshot
-from kubefort.diagnosis.vip import holders, is_holder_unknown
+from kubefort.diagnosis.vip import holder_fault, holders, members
 from kubefort.model.fleet import STATES
-from kubefort.model.health import ClusterHealth, Problem
+from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import FleetSummary, HostOverview, Overview
 from kubefort.model.text import printable, printable_lines
@@ -57,7 +57,7 @@ def _cluster(overview: Overview) -> str:
     if cluster is None:
         return f"No cluster yet. Coordinator: Kubefort {overview.version}"
     held, newest = " and ".join(holders(overview)), newest_snapshot(overview)
-    holder = "holder unknown" if is_holder_unknown(overview) else f"held by {held or 'no host'}"
+    holder = "holder unknown" if holder_fault(members(overview)) == Reason.UNKNOWN else f"held by {held or 'no host'}"
     rows = [
         ("Cluster", f"{cluster.name}, Kubernetes {cluster.kubernetes_version}"),
         ("Endpoint", cluster.endpoint or "the first control-plane host"),

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.diagnosis.vip import Member, conflicting_routers, holders, members
+from kubefort.diagnosis.vip import Member, conflicting_routers, holder_fault, holders, members
+from kubefort.model.health import Reason
 from kubefort.model.overview import Overview, ServiceAddressOverview
 from kubefort.model.vip import VipStatus
 
@@ -62,10 +63,8 @@ def _facts(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
     if len(held) == 1 and held[0].status is not None:
         yield "Holder", f"{held[0].name}, for {duration(held[0].status.since_s)}: {held[0].status.reason}"
     else:
-        yield (
-            "Holder",
-            " and ".join(each.name for each in held) or ("none" if all(each.known for each in seen) else "unknown"),
-        )
+        names = " and ".join(each.name for each in held) or "none"
+        yield "Holder", "unknown" if holder_fault(seen) == Reason.UNKNOWN else names
     known = [each.status for each in seen if each.connected and each.status is not None]
     if known:
         yield "Group", f"VRID {_all(s.vrid for s in known)}, VRRP version {_all(s.version for s in known)}"

@@ -72,7 +72,7 @@ def _fleet_ca(overview: Overview) -> Iterator[Problem]:
     if len(cas) > 1 and not any(each.kind == "rotate-fleet-ca" for each in overview.running):
         what, why = "the rotation of the fleet CA is not finished", "the old CA is still trusted"
         yield Problem(Reason.FLEET_CA_ROTATION_UNFINISHED, what, why, command, severity="warning")
-    elif len(cas) == 1 and (left := cas[0].not_after - overview.time) < FLEET_CA_WARNING_S:
+    if cas and (left := cas[0].not_after - overview.time) < FLEET_CA_WARNING_S:
         what, why = f"the fleet CA expires in {duration(left)}", "agents and kfctl cannot connect after that"
         yield Problem(Reason.FLEET_CA_EXPIRING, what, why, command, severity="warning")
 

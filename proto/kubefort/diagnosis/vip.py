@@ -65,10 +65,11 @@ def holders(overview: Overview) -> tuple[str, ...]:
     return tuple(member.name for member in members(overview) if member.holds)
 
 
-def is_holder_unknown(overview: Overview) -> bool:
-    """Return whether no host reports holding the virtual IP, but one that could not be asked may hold it."""
-    seen = members(overview)
-    return not any(each.holds for each in seen) and not all(each.known for each in seen)
+def holder_fault(seen: tuple[Member, ...]) -> Reason | None:
+    """Return None if one host holds the virtual IP. UNKNOWN means that only one that could not be asked may hold it."""
+    if not any(each.holds for each in seen):
+        return Reason.VIP_NOT_HELD if all(each.known for each in seen) else Reason.UNKNOWN
+    return Reason.VIP_HELD_TWICE if sum(each.holds and each.known for each in seen) > 1 else None
 
 
 def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
@@ -91,14 +92,15 @@ def problems(overview: Overview) -> Iterator[Problem]:
         elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
             what = "foreign VRRP routers conflict with the virtual IP"
             yield Problem(Reason.VIP_ROUTER_CONFLICT, what, why, "kfctl vip status", (member.name,), "warning")
-    if is_holder_unknown(overview):
+    fault = holder_fault(seen)
+    if fault == Reason.UNKNOWN:
         why = f"no current report from {', '.join(member.name for member in seen if not member.known)}"
         what = f"the holder of the virtual IP {address} is unknown"
         yield Problem(Reason.UNKNOWN, what, why, "kfctl vip status", severity="warning")
-    elif not any(member.holds for member in seen):
+    elif fault == Reason.VIP_NOT_HELD:
         command = f"on a control-plane host: systemctl status kubefort-vip; {_LOGS}"
         yield Problem(Reason.VIP_NOT_HELD, f"no host holds the virtual IP {address}", "", command, (), severity)
-    elif len(held) > 1:
+    elif fault == Reason.VIP_HELD_TWICE:
         what = f"more than one host holds the virtual IP {address}"
         why = f"{', '.join(held)} each reported holding it; check that VRRP advertisements pass between them"
         command = f"on each of them: ip address show to {address}; {_LOGS}"

@@ -11,7 +11,8 @@ from kubefort.model.health import Reason
 from kubefort.model.overview import HostGroup, HostOverview
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus
 
-EXPIRES_SOON_S = 14 * 86400.0
+EXPIRES_SOON_S = 30 * 86400.0
+"""The alert KubefortCertificateExpiring has the same limit."""
 MAX_CLOCK_SKEW_S = 30.0
 """The maximum clock skew, which is also the limit for a host that joins."""
 MAX_GROUPS = 100

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from kfctl.dashboard import rows
 from kfctl.output.status import page
 from kubefort.diagnosis.cluster import findings
 from kubefort.diagnosis.hosts import unhealthy
@@ -9,7 +10,7 @@ from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.fleet import queried
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
-from kubefort.model.status import Check, Condition, Facts, Pending
+from kubefort.model.status import CertificateState, Check, Condition, Facts, Pending
 
 from tests.support.kfctl.fake_coordinator import operation
 from tests.support.kfctl.overviews import host, overview
@@ -291,3 +292,20 @@ def test_snapshot_and_backup_are_due_also_without_a_bootstrap_in_the_journal(kin
     created = msgspec.structs.replace(operation("succeeded"), kind=kind, ended=10_000.0 - age)
     seen = overview(host("cp1", True), operations=(created,), time=10_000.0)
     assert [each.reason for each in findings(seen)] == [Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING] * late
+
+
+def certificate(name: str, days: int) -> CertificateState:
+    return CertificateState(name, "ca", "ca", 0.0, days * 86400.0)
+
+
+def test_an_unfinished_rotation_does_not_hide_that_the_old_fleet_ca_expires() -> None:
+    seen = overview(host("cp1"), vip=False, fleet_cas=(certificate("old", 100), certificate("new", 3650)))
+    assert [each.reason for each in findings(seen)] == [Reason.FLEET_CA_ROTATION_UNFINISHED, Reason.FLEET_CA_EXPIRING]
+
+
+@pytest.mark.parametrize(("days", "warnings"), [(20, 2), (100, 1), (400, 0)])
+def test_the_dashboard_marks_the_certificates_that_are_findings(days: int, warnings: int) -> None:
+    cp1 = host("cp1", certificates=(certificate("apiserver", days),))
+    seen = overview(cp1, vip=False, fleet_cas=(certificate("fleet-ca", days),))
+    marked = [each for each in rows.certificates(seen.hosts, seen) if each["warnAfter"] < seen.time]
+    assert len(marked) == len(findings(seen)) == warnings

@@ -4,8 +4,6 @@ import {
   Ago, Host, Hosts, Icon, Note, Panel, Status, Table, age, capital, clock, count, html, now, number, size, toneOf,
 } from "./parts.js";
 
-const SOON_S = 14 * 86400;
-
 export function Findings({ findings, total = findings.length, more }) {
   if (!findings.length) return null;
   const aside = total > findings.length ? `the first ${findings.length} of ${number(total)}` : "as in kfctl doctor";
@@ -103,17 +101,17 @@ export function Snapshots({ snapshots, backup, more }) {
   <//>`;
 }
 
-function Remaining({ until }) {
+function Remaining({ until, warnAfter }) {
   const left = until - now();
   if (left <= 0) return html`<${Status} word="Expired" tone="bad" />`;
-  return html`<${Status} word=${`${age(left)} left`} tone=${left < SOON_S ? "warn" : "good"} />`;
+  return html`<${Status} word=${`${age(left)} left`} tone=${now() > warnAfter ? "warn" : "good"} />`;
 }
 
 export function CertificateTable({ certificates, brief }) {
   const columns = [
     ["Certificate", (each) => each.name, "name"],
     ["Host", (each) => html`<${Host} name=${each.host} />`],
-    ["Validity", (each) => html`<${Remaining} until=${each.notAfter} />`],
+    ["Validity", (each) => html`<${Remaining} until=${each.notAfter} warnAfter=${each.warnAfter} />`],
     ["Expires", (each) => clock(each.notAfter).slice(0, brief ? 10 : 16), "tight"],
     ["Issuer", (each) => each.issuer, "optional"],
     ["Served", (each) => each.served, "optional"],

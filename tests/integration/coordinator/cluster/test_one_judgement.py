@@ -14,6 +14,7 @@ import pytest
 from kfctl.api import credentials
 from kfctl.dashboard import source, views
 from kubefort.model.cluster import HostEntry, VirtualIP
+from kubefort.model.concerns import EXPIRES_SOON_S
 from kubefort.model.health import Reason
 from kubefort.model.operation import OperationState
 from kubefort.system.process import run
@@ -82,3 +83,9 @@ def test_the_alert_rules_use_only_reasons_that_exist() -> None:
     used = re.findall(r'reason[!=~]+"([\w|]+)"', (REPOSITORY / "packaging/monitoring/rules.yml").read_text())
     assert Reason.VIP_NOT_HELD in used
     assert {*"|".join(used).split("|")} <= {*Reason}
+
+
+def test_doctor_reports_a_certificate_as_soon_as_an_alert_does() -> None:
+    rules = (REPOSITORY / "packaging/monitoring/rules.yml").read_text()
+    days = re.findall(r"kubefort_host_certificate_expiration_timestamp_seconds.* < (\d+) \* 86400", rules)
+    assert max(map(int, days)) * 86400 == EXPIRES_SOON_S

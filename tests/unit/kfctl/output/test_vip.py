@@ -103,6 +103,17 @@ def test_zero_or_two_holders_exit_with_1(
     assert result.exit_code == 1
 
 
+@pytest.mark.parametrize(("connected", "code"), [(True, 0), (False, 1)])
+def test_an_unknown_holder_exits_like_status(kfctl: Kfctl, fake: FakeCoordinator, connected: bool, code: int) -> None:
+    silent = host("cp1", None, connected=connected)
+    assert silent.status is not None
+    silent = msgspec.structs.replace(silent, status=msgspec.structs.replace(silent.status, vip_unknown=True))
+    fake.overview = overview(silent, host("cp2", BACKUP))
+    result = kfctl("vip", "status")
+    assert "Holder          unknown\n" in result.output
+    assert result.exit_code == kfctl("status").exit_code == code
+
+
 def test_json_output_has_holder_and_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.overview = overview(host("cp1", ACTIVE), host("cp2", None))
     result = kfctl("vip", "status", "-o", "json")
