@@ -13,6 +13,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model import document
+from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.bundle import MANIFEST, read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.fleet import NO_HOSTS
@@ -38,7 +39,6 @@ from kfctl.local import coordinator_setup, kubectl, this_host
 from kfctl.local.enrolment import JoinTarget, enrol, enrolled, own_state, same_cluster, start_agent
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
-TOKEN_LIFETIME_S = 24 * 3600.0
 INSTALL_PLUGIN = (
     "The control plane is running. Nodes are not Ready until you install a network plugin, such as Calico, Cilium or\n"
     "flannel. Configure it with the pod subnet that `kfctl status` shows, then run `kubectl apply -f PLUGIN.yaml`."

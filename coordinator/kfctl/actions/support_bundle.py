@@ -39,13 +39,13 @@ Note = Callable[[str], None]
 class Request:
     """What to collect. Without `names` and `selector`, the hosts are the control plane and the unhealthy ones."""
 
-    names: tuple[str, ...] = ()
-    selector: str = ""
-    local: bool = False
-    max_hosts: int = 20
-    since_s: float = 86400.0
-    tail: int = 5000
-    timeout_s: float = 300.0
+    names: tuple[str, ...]
+    selector: str
+    local: bool
+    max_hosts: int
+    since_s: float
+    tail: int
+    timeout_s: float
 
 
 async def collect(config: Path, request: Request, note: Note) -> Bundle:

@@ -20,7 +20,8 @@ Command = Callable[..., Any]
 
 def duration_option(name: str, default_s: float, help: str) -> Callable[[Command], Command]:
     """Return an option for a duration whose default is given in seconds."""
-    default = f"{default_s / 60:.0f}m" if default_s % 60 == 0 else f"{default_s:.0f}s"
+    unit, size = next(each for each in (("h", 3600), ("m", 60), ("s", 1)) if default_s % each[1] == 0)
+    default = f"{default_s / size:.0f}{unit}"
     return click.option(name, type=DURATION, default=default, show_default=True, help=help)
 
 
@@ -138,7 +139,7 @@ def drain_options(function: Command) -> Command:
     @click.option(
         "--on-drain-timeout",
         type=click.Choice(["stop", "delete", "ignore"]),
-        default="stop",
+        default=defaults.ON_DRAIN_TIMEOUT,
         show_default=True,
         help="What to do if pods remain after --drain-timeout: stop the operation, delete the pods despite "
         "their PodDisruptionBudgets, or ignore them and continue.",

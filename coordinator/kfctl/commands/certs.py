@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 from kubefort.model.keys import STEPS, Key
+from kubefort.model.rollout_defaults import TOKEN_REFRESH_S
 
 from kfctl.cli.options import (
-    DURATION,
     SKIP_PROMPT,
     Output,
     config_of,
@@ -20,7 +20,7 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
-from kfctl.cli.rollout_options import rollout_options
+from kfctl.cli.rollout_options import duration_option, rollout_options
 
 if TYPE_CHECKING:
     from kubefort.model.operation import RolloutOptions
@@ -251,12 +251,8 @@ def rotate_ca(
 
 @command.command("rotate-sa-key")
 @until_option
-@click.option(
-    "--grace-period",
-    type=DURATION,
-    default="65m",
-    show_default=True,
-    help="How long tokens signed with the old key remain valid after the use step.",
+@duration_option(
+    "--grace-period", TOKEN_REFRESH_S, "How long tokens signed with the old key remain valid after the use step."
 )
 @rollout_options
 @timeout_option("4h")

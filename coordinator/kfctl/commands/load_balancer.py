@@ -7,7 +7,7 @@ from typing import get_args
 
 import click
 from kubefort.kubeadm.names import BALANCERS, RUN_MODES
-from kubefort.model.cluster import Cluster, LoadBalancer, RunMode
+from kubefort.model.cluster import DEFAULT_RUN_MODE, Cluster, LoadBalancer, RunMode
 from kubefort.model.operation import LoadBalancerArguments, OperationState, RolloutOptions
 
 from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
@@ -42,7 +42,7 @@ def command() -> None:
 @click.option(
     "--run-mode",
     type=click.Choice(RUN_MODES),
-    default="static-pod",
+    default=DEFAULT_RUN_MODE,
     show_default=True,
     help="How to run HAProxy or NGINX.",
 )

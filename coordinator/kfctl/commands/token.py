@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+from kubefort.model.access import TOKEN_LIFETIME_S
 
-from kfctl.cli.options import DURATION, Output, config_of, ignore_option, mutating, output_option, run
+from kfctl.cli.options import Output, config_of, ignore_option, mutating, output_option, run
+from kfctl.cli.rollout_options import duration_option
 
 ROLES = ["control-plane", "worker"]
 
@@ -27,7 +29,7 @@ def command() -> None:
     show_default=True,
     help="Role of the hosts that join with this token.",
 )
-@click.option("--ttl", type=DURATION, default="24h", show_default=True, help="How long the token is valid.")
+@duration_option("--ttl", TOKEN_LIFETIME_S, "How long the token is valid.")
 @click.option(
     "--uses",
     type=click.IntRange(1, 10000),

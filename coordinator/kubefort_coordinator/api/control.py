@@ -13,6 +13,7 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
 from kubefort.model import document, support
+from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
@@ -31,7 +32,6 @@ from kubefort_coordinator.engine import planner
 from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import PLANNERS
-from kubefort_coordinator.pki.tokens import LIFETIME_S
 from kubefort_coordinator.util import memory, off_loop
 
 LIVENESS_TIMEOUT_S = 20.0
@@ -159,7 +159,7 @@ class Control(OperatorCalls):
             join_command=command,
             address=settings.address,
             ca_cert_hash=ca_cert_hash,
-            expires=self._coordinator.clock() + (request.lifetime_s or LIFETIME_S),
+            expires=self._coordinator.clock() + (request.lifetime_s or TOKEN_LIFETIME_S),
         )
 
     async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:

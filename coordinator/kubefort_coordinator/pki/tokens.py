@@ -15,13 +15,13 @@ from collections.abc import Callable, Mapping
 import msgspec
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
+from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.cluster import Role, Taint
 from kubefort.system import log
 
 from kubefort_coordinator.state.records import Records, TokenRecord
 from kubefort_coordinator.util.sampled_log import SampledLog
 
-LIFETIME_S = 24 * 3600.0
 _FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 _ALPHABET = string.ascii_lowercase + string.digits
 _HINT = "create a new token with `kfctl token create`"
@@ -93,10 +93,10 @@ class Tokens:
         if problems := [each.message for each in check_labels_and_taints("", labels, taints)]:
             raise InvalidInput("; ".join(problems))
         for old in self._records.tokens():
-            if old.expires < self._clock() - LIFETIME_S:
+            if old.expires < self._clock() - TOKEN_LIFETIME_S:
                 self._records.delete_token(old.id)
         id, secret = _random(6), _random(16)
-        expires = self._clock() + (lifetime_s or LIFETIME_S)
+        expires = self._clock() + (lifetime_s or TOKEN_LIFETIME_S)
         self._records.put_token(
             TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by, labels, taints)
         )

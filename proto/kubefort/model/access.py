@@ -1,4 +1,4 @@
-"""The roles of operators, and the entries of the audit log."""
+"""The roles of operators, the lifetime of join tokens, and the entries of the audit log."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from kubefort.model.document import Document
 OperatorRole = Literal["viewer", "operator", "admin"]
 ROLES: tuple[OperatorRole, ...] = get_args(OperatorRole)
 """Each role may do everything that the roles before it may do."""
+
+TOKEN_LIFETIME_S = 24 * 3600.0
+"""The default lifetime of a join token."""
 
 Outcome = Literal["succeeded", "refused", "failed", "unknown"]
 

@@ -27,6 +27,7 @@ ServingCertificates = Literal["verified", "signed", "unmanaged"]
 
 CONTROL_PLANE: Role = "control-plane"
 WORKER: Role = "worker"
+DEFAULT_RUN_MODE: RunMode = "static-pod"
 
 
 class Taint(Document, frozen=True):
@@ -90,7 +91,7 @@ class Volume(Document, frozen=True):
 class ComponentSettings(Document, frozen=True):
     """The settings of one component."""
 
-    run_mode: RunMode = "static-pod"
+    run_mode: RunMode = DEFAULT_RUN_MODE
     """[Run mode](../tasks/run-modes.md). It does not apply to the kubelet or CoreDNS."""
     extra_args: dict[str, FlagValue] = {}
     """Additional flags, without leading dashes. A list repeats a flag, and `null` removes a default flag. They do not

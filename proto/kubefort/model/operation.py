@@ -8,6 +8,7 @@ import msgspec
 
 from kubefort.model import rollout_defaults
 from kubefort.model.cluster import (
+    DEFAULT_RUN_MODE,
     Cluster,
     ComponentSettings,
     HostEntry,
@@ -184,7 +185,7 @@ class LoadBalancerArguments(RolloutOptions, frozen=True):
     to: LoadBalancer
     previous: LoadBalancer
     endpoint: str = ""
-    run_mode: RunMode = "static-pod"
+    run_mode: RunMode = DEFAULT_RUN_MODE
 
 
 class VipMoveArguments(Document, frozen=True):
@@ -232,7 +233,7 @@ class DrainSettings(Document, frozen=True):
     """
 
     timeout_s: float = rollout_defaults.DRAIN_TIMEOUT_S
-    on_timeout: Literal["stop", "delete", "ignore"] = "stop"
+    on_timeout: Literal["stop", "delete", "ignore"] = rollout_defaults.ON_DRAIN_TIMEOUT
     delete_emptydir_data: bool = False
     delete_unmanaged_pods: bool = False
     scheduled: bool = False
@@ -321,7 +322,7 @@ class RotateArguments(RolloutOptions, frozen=True):
     keys: tuple[Key, ...]
     until: KeyStep = "drop"
     pods: Literal["restart", "leave"] = "restart"
-    token_refresh_s: float = 3900.0
+    token_refresh_s: float = rollout_defaults.TOKEN_REFRESH_S
 
 
 class RotateFleetCAArguments(Document, frozen=True):

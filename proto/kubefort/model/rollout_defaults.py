@@ -1,8 +1,12 @@
-"""The defaults of drains and rollouts. This module imports nothing, so that kfctl's help can show them cheaply."""
+"""The defaults of drains and rollouts. This module is small, so that kfctl's help can show them cheaply."""
+
+from typing import Final
 
 MAX_UNAVAILABLE = "1"
 MIN_HEALTHY_S = 2.0
 GATE_TIMEOUT_S = 600.0
 DRAIN_TIMEOUT_S = 600.0
+ON_DRAIN_TIMEOUT: Final = "stop"
+TOKEN_REFRESH_S = 3900.0
 REBOOT_TIMEOUT_S = 1200.0
 SELF_UPGRADE_ROLLBACK_S = 120

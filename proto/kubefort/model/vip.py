@@ -17,6 +17,7 @@ from kubefort.errors import InvalidInput
 CONFIG_PATH = Path("/etc/kubefort/vip.json")
 SOCKET_PATH = Path("/run/kubefort-vip/vip.sock")
 ADVERTISEMENT_INTERVAL_MS = 100
+DRAIN_S = 30
 MOVE_AFTER_S, RESET_AFTER_S = 3, 10
 """The defaults of `vip.intervalMs` and `failover` in cluster.yaml. kubefort-vip does not import the cluster's model."""
 CONNECTIONS_PORT = 7445
@@ -173,7 +174,7 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     announce: VipAnnounce = VipAnnounce()
     lifetime_s: int = 0
     hold_s: float = 60.0
-    drain_s: int = 30
+    drain_s: int = DRAIN_S
     extra_addresses: tuple[str, ...] = ()
     routes: tuple[VipRoute, ...] = ()
     vrrp_interface: str = ""

@@ -60,7 +60,7 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     addresses: tuple[SharedAddress, ...]
     second_address: str = ""
     interval_ms: int = vip.ADVERTISEMENT_INTERVAL_MS
-    drain_s: float = 30.0
+    drain_s: float = float(vip.DRAIN_S)
     preempt_delay_s: float = 5.0
     unresponsive_s: float = vip.RESET_AFTER_S
 

@@ -13,6 +13,7 @@ import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from kubefort import __version__
+from kubefort.config.template import defaults
 
 import build
 import wheels
@@ -158,3 +159,7 @@ def test_the_sbom_is_valid_and_complete(root: Path) -> None:
     assert dict(line.lower().replace("_", "-").split("==") for line in wheels.pinned()).items() < listed.items()
     assert listed["python"] == python(root, "import platform; print(platform.python_version())").strip()
     assert listed["openssl"] == python(root, "import ssl; print(ssl.OPENSSL_VERSION)").split()[1]
+
+
+def test_the_descriptions_of_settings_are_read_from_the_archived_source(root: Path) -> None:
+    assert python(root, "from kubefort.config.template import defaults; print(defaults(), end='')") == defaults()
