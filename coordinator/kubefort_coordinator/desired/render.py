@@ -13,18 +13,27 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
-from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, Cluster, ComponentSettings, RunMode
+from kubefort.model.cluster import (
+    CONTROL_PLANE,
+    SETTINGS,
+    CAName,
+    Cluster,
+    ComponentSettings,
+    EtcdSnapshots,
+    ProvidedCA,
+    RunMode,
+)
 from kubefort.model.host_files import files_for
 from kubefort.model.removed_flags import in_version
-from kubefort.model.spec import STAGES, Artifact, Node, NodeSpec, Stage, Upgrade
+from kubefort.model.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
 
 from kubefort_coordinator.desired.key_versions import rotated_keys, rotating_keys
 from kubefort_coordinator.desired.load_balancers import balancer_mode, balancer_of
 from kubefort_coordinator.desired.service_addresses import SERVICE_FIELDS, with_addresses_of
-from kubefort_coordinator.desired.workers import worker_settings
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord
 
 _WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
+_NODE_PORTS = "service-node-port-range"
 MAX_CANDIDATES = 16
 
 _network = functools.lru_cache(8)(ipaddress.ip_network)
@@ -220,7 +229,7 @@ def render(
     balancer = balancer_of(record, host, hosts)
     return NodeSpec(
         generation=0,
-        cluster=settings if host.role == CONTROL_PLANE else worker_settings(settings, balancer),
+        cluster=settings if host.role == CONTROL_PLANE else _worker_settings(settings, balancer),
         node=node_of(record.cluster, host),
         stage=host.stage,
         peers=tuple(node_of(record.cluster, other) for other in peers),
@@ -249,6 +258,26 @@ def render(
         containerd=host.containerd,
         reboot=host.reboot.request,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
+    )
+
+
+def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
+    """Return the settings for a worker that runs `balancer`. Those of the control plane can hold credentials.
+
+    It keeps the NodePort range for its firewall, and the API server's SANs, which its own certificate must not have.
+    """
+    own = ("kubelet", "containerd", PROXY, *((balancer.kind,) if balancer else ()))
+    components = {name: settings for name, settings in cluster.components.items() if name in own}
+    if ports := cluster.component("kube-apiserver").flag(_NODE_PORTS):
+        components["kube-apiserver"] = ComponentSettings(extra_args={_NODE_PORTS: ports})
+    external: dict[CAName, ProvidedCA] = {name: ProvidedCA("") for name in cluster.external_cas if name == "kubernetes"}
+    return msgspec.structs.replace(
+        cluster,
+        components=components,
+        certificate_authorities=external,
+        etcd_snapshots=EtcdSnapshots(),
+        external_etcd=(),
+        etcd_cert_sans=(),
     )
 
 

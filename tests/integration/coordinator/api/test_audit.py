@@ -18,7 +18,7 @@ from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator.api import operators
+from kubefort_coordinator.api import control
 from kubefort_coordinator.main import write_backup
 from kubefort_coordinator.util import encryption
 
@@ -84,7 +84,7 @@ async def test_no_change_is_made_without_its_entry(world: World, monkeypatch: py
 async def test_refused_calls_share_an_entry_and_kfctl_reads_every_page(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operators, "PAGE", 2)
+    monkeypatch.setattr(control, "AUDIT_PAGE", 2)
     tokens = [(await world.token("worker"))[:6] for _ in range(5)]
     async with world.control(add_operator(world, "vera", "viewer")) as stub:
         for number in range(30):
