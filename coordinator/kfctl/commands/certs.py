@@ -289,7 +289,7 @@ def rotate_sa_key(
       # Rotate the key
       kfctl certs rotate-sa-key
       # Invalidate a compromised key as soon as possible
-      kfctl certs rotate-sa-key --grace-period 1s
+      kfctl certs rotate-sa-key --grace-period 1s --ignore-gates pods
     """
     _rotate(
         context, ("service-account",), until, "leave", rollout, timeout, dry_run, output, token_refresh_s=grace_period

@@ -25,7 +25,7 @@ class NodeSample:
         self._listed_at = None
 
     def changing(self, name: str) -> None:
-        """Note that a rollout is about to change a node."""
+        """Note that a rollout has changed a node."""
         if self._batch_ended:
             self._batch, self._batch_ended = set(), False
         self._changed += name not in self._batch

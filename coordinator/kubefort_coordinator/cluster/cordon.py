@@ -37,7 +37,6 @@ async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: 
 async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Cordon:
     """Record whether a node is already cordoned, then cordon it. With `keep`, `release` leaves it cordoned."""
     cordon = coordinator.records.require_host(name).cordon
-    coordinator.node_sample.changing(name)
     if cordon is None:
         node = await coordinator.kubernetes().get("Node", name)
         before = bool(((node or {}).get("spec") or {}).get("unschedulable"))

@@ -66,6 +66,7 @@ class Phase(ABC):
         deadline: Seconds that the phase may take, counted again from zero after a resume.
         timeout_hint: What to run if the deadline passes; by default, the command that resumes the operation.
         exclusive: Whether `run` must not overlap with that of another exclusive phase.
+        guards: Whether it only checks that the next phases may start. A pause stops it, so that a resume checks again.
     """
 
     host: str = ""
@@ -73,6 +74,7 @@ class Phase(ABC):
     deadline: ClassVar[float] = 900.0
     timeout_hint: ClassVar[str] = ""
     exclusive: ClassVar[bool] = False
+    guards: ClassVar[bool] = False
 
     @property
     @abstractmethod

@@ -311,6 +311,10 @@ class Runner:
                     journal.update_phase(self._records, id, index, status="running", started=self._coordinator.clock())
                     LOG.info(phase.title, operation=id, phase=phase.name)
                     done = await self._until_done(id, phase)
+                    if done is None:
+                        journal.update_phase(self._records, id, index, status="pending")
+                        self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
+                        return
                     if isinstance(done, Pause):
                         self._stop(id, KubefortError(done.why, done.hint), "paused")
                         return
@@ -334,13 +338,16 @@ class Runner:
             return
         self._end(self._records.require_operation(id), status="succeeded")
 
-    async def _until_done(self, id: str, phase: Phase) -> Done | Pause:
+    async def _until_done(self, id: str, phase: Phase) -> Done | Pause | None:
+        """Run the phase until it ends. Return None if a pause has stopped it (see Phase.guards)."""
         changed = self._coordinator.changed
         before, hosts = self._coordinator.monotonic(), self._records.require_operation(id).hosts
         end = before + phase.deadline
         while True:
             seen, used = changed.count, time.thread_time()
             outcome = await self._once(phase, end)
+            if phase.guards and self._records.require_operation(id).pausing:
+                return None
             if not isinstance(outcome, Wait):
                 self._progress.waiting.pop(id, None)
                 return outcome

@@ -11,13 +11,14 @@ from typing import ClassVar
 from kubefort.errors import Unavailable
 from kubefort.model import windows
 from kubefort.model.operation import GateName, GateSettings
+from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
-from kubefort_coordinator.state.records import HealthBaseline
+from kubefort_coordinator.state.records import HealthBaseline, OperationRecord
 from kubefort_coordinator.util.text import format_names
 
 POLL_INTERVAL_S = 2.0
@@ -63,7 +64,7 @@ class CheckCluster(Phase):
 class RecordProblems(Phase):
     """Record what is already wrong with the cluster, which the gates then tolerate. Never waits for it to recover.
 
-    The record is apart from the baseline of CheckCluster, which a paused upgrade needs again after a repair.
+    The record belongs to the operation, so that a repair during a pause does not change what a resume tolerates.
     """
 
     ignored: tuple[GateName, ...] = ()
@@ -75,9 +76,15 @@ class RecordProblems(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = await health_gates.measure_problems(coordinator, self.ignored)
-        coordinator.publisher.update_cluster(tolerated_problems=found)
+        coordinator.records.put_operation(replace(_running_rollout(coordinator), tolerated_problems=found))
         skipped = ", ".join(found.unmeasured)
         return Done(f"these health checks got no answer, so the gates skip them: {skipped}") if skipped else DONE
+
+
+def _running_rollout(coordinator: Coordinator) -> OperationRecord:
+    """Return the running operation that has the phase RecordProblems. Two rollouts never run at the same time."""
+    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    return next(each for each in running if any(phase.name == RecordProblems.name for phase in each.state.phases))
 
 
 @dataclass
@@ -104,6 +111,7 @@ class HealthGate(Phase):
     """Wait for the maintenance window and a healthy cluster before changing `hosts`. A final gate has no `hosts`.
 
     Attributes:
+        previous: The batch before this gate, whose nodes it reads even in a large cluster.
         tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
         done: Returns whether a host needs no change. If none of `hosts` needs one, the gate does not wait.
         uncordon: First release `hosts` if they are still cordoned since a pause. Pods may be waiting for them.
@@ -111,12 +119,14 @@ class HealthGate(Phase):
 
     hosts: tuple[str, ...] = ()
     settings: GateSettings = field(default_factory=GateSettings)
+    previous: tuple[str, ...] = ()
     tolerant: bool = False
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     uncordon: bool = False
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
     name: ClassVar[str] = "gate"
     deadline: ClassVar[float] = 30 * 86400.0
+    guards: ClassVar[bool] = True
 
     @property
     def batch(self) -> tuple[str, ...]:
@@ -127,6 +137,8 @@ class HealthGate(Phase):
         return "Check cluster health" + (f" before changing {format_names(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        for name in self.previous if self.watch.begun is None else ():
+            coordinator.node_sample.changing(name)
         if self.hosts and all(map(self.done, self.hosts)):
             return DONE
         if opening := self._opening(coordinator):
@@ -172,7 +184,8 @@ class HealthGate(Phase):
         for host in map(coordinator.records.require_host, self.hosts if self.uncordon else ()):
             if host.cordon and not cordon.is_away(coordinator, host):
                 await cordon.release(coordinator, host.name)
-        before = (record.tolerated_problems if self.tolerant else record.health_baseline) or HealthBaseline()
+        baseline = _running_rollout(coordinator).tolerated_problems if self.tolerant else record.health_baseline
+        before = baseline or HealthBaseline()
         ignored = {*self.settings.ignored, *before.unmeasured}
         checks = (
             condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored

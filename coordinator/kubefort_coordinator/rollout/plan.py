@@ -66,20 +66,23 @@ def phases(
         return (*before, *before_workers, *after)
     *gates, last = _gate_settings(options, changed)
     found: list[Phase] = [(CheckCluster if require_healthy else RecordProblems)(ignored=options.gate.ignored), *before]
+    previous: Batch = ()
     for batch, gate in zip(changed, gates, strict=True):
         if batch[0] not in planes:
             found, before_workers = [*found, *before_workers], ()
         if require_healthy:  # a resume repeats the phases that have the `host` at which the operation stopped
-            found.append(HealthGate(batch[0] if len(batch) == 1 else "", batch, gate, done=done, uncordon=uncordon))
-        elif batch != changed[0]:
-            found.append(HealthGate("", batch, gate, tolerant=True, done=done))
+            host = batch[0] if len(batch) == 1 else ""
+            found.append(HealthGate(host, batch, gate, previous, done=done, uncordon=uncordon))
+        elif previous:
+            found.append(HealthGate("", batch, gate, previous, tolerant=True, done=done))
         elif gate.windows or gate.command:  # nothing has changed yet, so only the operator's own conditions apply
             own = msgspec.structs.replace(gate, settle_s=0.0, ignored=get_args(GateName))
             found.append(HealthGate("", batch, own, tolerant=True, done=done))
         if batch[0] in planes and SERVING.intersection(restarts):
             found += shift_traffic_phases(coordinator, batch[0], done)
         found += steps[batch]
-    return (*found, *before_workers, *after, HealthGate(settings=last, tolerant=not require_healthy))
+        previous = batch
+    return (*found, *before_workers, *after, HealthGate(settings=last, previous=previous, tolerant=not require_healthy))
 
 
 def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[str] | None = None) -> list[Batch]:

@@ -9,7 +9,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model import host_files
 from kubefort.model.cluster import RunMode
-from kubefort.model.document import Document
+from kubefort.model.document import Document, encode
 from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments, RolloutOptions
 from kubefort.model.reboot import drain_settings
 
@@ -100,8 +100,9 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 
 
 def _identity(arguments: ApplyArguments) -> bytes:
-    """Return what makes two requests the same: the content of cluster.yaml and of the files that it names."""
-    return arguments.content + "".join(arguments.stored.values()).encode()
+    """Return what makes two requests the same: cluster.yaml, the files that it names, and the rollout flags."""
+    options = encode(arguments.applied_to(RolloutOptions()))
+    return arguments.content + "".join(arguments.stored.values()).encode() + options
 
 
 PLANNER = Planner(

@@ -49,6 +49,13 @@ PROJECTED_TOKENS = 21
 """The first minor version in which pods get tokens that expire."""
 
 
+def resolve(arguments: RotateArguments, coordinator: Coordinator) -> RotateArguments:
+    """Choose the hosts and their order. Only the `kubernetes` CA involves the workers."""
+    everyone = "kubernetes" in arguments.keys
+    hosts = (host for host in coordinator.hosts.members() if everyone or host.role == CONTROL_PLANE)
+    return rollout.resolve(arguments, coordinator, [host.name for host in hosts])
+
+
 def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     rotation = coordinator.records.require_cluster().rotation or Rotation(arguments.keys)
     steps = STEPS[STEPS.index(rotation.begun) + 1 : STEPS.index(arguments.until) + 1]
@@ -120,9 +127,9 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
             f"{', '.join(joining)} has not finished joining", "wait for the join, or remove the host with `kfctl reset`"
         )
     _check_step(arguments, record.rotation)
-    if arguments.skipped:
+    if arguments.skipped and "kubernetes" in arguments.keys:
         raise Refused(
-            f"cannot skip {format_names(arguments.skipped)} in a key rotation, because every host needs each step",
+            f"cannot skip {format_names(arguments.skipped)} in this rotation, because every host needs the new CA",
             "bring the host back online, or remove it with `kfctl node remove`",
         )
     rollout.check(arguments, coordinator)
@@ -270,7 +277,7 @@ OPERATION_TYPE = OperationType(
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
     hosts=lambda arguments: (),
     phases=phases,
-    resolve=lambda arguments, coordinator: rollout.resolve(msgspec.structs.replace(arguments, hosts=()), coordinator),
+    resolve=resolve,
     check=check,
     begin=begin,
     ended=rollout.ended,

@@ -58,7 +58,6 @@ class ClusterChanges(TypedDict, total=False):
     revision_time: float
     store_epoch: int
     health_baseline: HealthBaseline | None
-    tolerated_problems: HealthBaseline | None
     overrides: dict[str, str]
     service_keys: ServiceKeys
     unconfirmed: bool

@@ -212,7 +212,7 @@ class ClusterRecord(Document, frozen=True):
         key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
         renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
         revision: The etcd revision at `revision_time`. It decreases only if older data is restored.
-        health_baseline, tolerated_problems: What the gates compare with; see kubefort_coordinator.rollout.gate.
+        health_baseline: What the gates of planned maintenance compare with; see kubefort_coordinator.rollout.gate.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
     """
@@ -241,7 +241,6 @@ class ClusterRecord(Document, frozen=True):
     revision_time: float = 0.0
     store_epoch: int = 0
     health_baseline: HealthBaseline | None = None
-    tolerated_problems: HealthBaseline | None = None
     overrides: dict[str, str] = {}
     service_keys: ServiceKeys = ServiceKeys()
     unconfirmed: bool = False
@@ -409,6 +408,7 @@ class OperationRecord(Document, frozen=True):
         request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
             Only "<planner>" remains after operations were removed from the queue.
         host_resumes: How often the joining host itself has resumed it.
+        tolerated_problems: What was already wrong with the cluster when its rollout started.
     """
 
     state: OperationState
@@ -419,3 +419,4 @@ class OperationRecord(Document, frozen=True):
     withdrawn: bool = False
     request: str = ""
     host_resumes: int = 0
+    tolerated_problems: HealthBaseline | None = None

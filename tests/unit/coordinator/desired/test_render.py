@@ -236,7 +236,6 @@ CLUSTER_VALUES: dict[str, Any] = {
     "revision_time": 1.0,
     "store_epoch": 1,
     "health_baseline": HealthBaseline(),
-    "tolerated_problems": HealthBaseline(),
     "overrides": {"kubelet": "v1.36.3"},
     "service_keys": ServiceKeys(2),
     "unconfirmed": True,

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
-from kubefort.model.operation import GateSettings
+from kubefort.model.operation import GateSettings, OperationState, PhaseState, RolloutOptions
+from kubefort_coordinator import rollout
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.cluster.health import health_gates
+from kubefort_coordinator.engine import journal
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Pause, Wait
+from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.phases.restart import Restart
 from kubefort_coordinator.rollout.gate import HealthGate, RecordProblems
-from kubefort_coordinator.state.records import HealthBaseline
+from kubefort_coordinator.state.records import HealthBaseline, OperationRecord
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
@@ -43,7 +48,8 @@ class Api:
 
 
 @pytest.fixture
-async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
+async def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
+    monkeypatch.setattr(Runner, "_execute", lambda *_: asyncio.Event().wait())  # the tests run the phases themselves
     result = Fleet(tmp_path)
     yield result
     await result.close()
@@ -164,8 +170,40 @@ async def test_the_gate_after_a_control_plane_host_lists_all_nodes(fleet: Fleet,
     assert api.listed == 1
 
 
+async def test_between_two_lists_each_gate_reads_the_batch_before_it(fleet: Fleet, api: Any) -> None:
+    async def get(kind: str, name: str) -> dict[str, Any]:
+        return {"metadata": {"name": name}, "status": {"conditions": [{"type": "Ready", "status": "False"}]}}
+
+    coordinator, api.get = fleet.coordinator, get
+    coordinator.publisher.update_host("w1", joined=True)
+    start_repair(fleet)
+    coordinator.node_sample.listed(5000, 0.0)
+    *_, gate = rollout.phases(RolloutOptions(hosts=("w1",)), coordinator, lambda batch: [Restart(hosts=batch)])
+    assert ("node w1 to be Ready" in waits(await gate.run(coordinator)), api.listed) == (True, 0)
+
+
+def start_repair(fleet: Fleet, id: str = "restart-1") -> None:
+    state = OperationState(id, "restart", "Restart", "running", (PhaseState(RecordProblems.name, "Record"),))
+    fleet.coordinator.records.put_operation(OperationRecord(state, {}))
+
+
+async def test_a_resumed_rollout_does_not_inherit_what_a_later_repair_tolerated(fleet: Fleet, api: Api) -> None:
+    records = fleet.coordinator.records
+    start_repair(fleet, "configure-1")
+    await RecordProblems().run(fleet.coordinator)
+    journal.update(records, records.require_operation("configure-1"), status="paused")
+    api.unreachable = True
+    start_repair(fleet, "restart-2")
+    await RecordProblems().run(fleet.coordinator)
+    journal.update(records, records.require_operation("restart-2"), status="succeeded")
+    journal.update(records, records.require_operation("configure-1"), status="running")
+    gate = HealthGate(settings=GateSettings(0.0), tolerant=True)
+    assert waits(await gate.run(fleet.coordinator)) == "connection refused"
+
+
 async def test_a_repair_passes_its_gates_while_the_api_is_down(fleet: Fleet, api: Api) -> None:
     api.unreachable, api.unready = True, "connection refused"
+    start_repair(fleet)
     recorded = await RecordProblems().run(fleet.coordinator)
     assert isinstance(recorded, Done)
     assert recorded.warnings.endswith("nodes, pods")
@@ -181,6 +219,7 @@ async def test_a_repair_tolerates_only_what_was_broken_at_its_start(fleet: Fleet
 
     coordinator.publisher.update_host("w1", joined=True)  # the API server has no node for it
     coordinator.etcd, api.unready = lambda *_: Etcd(sick=(3,)), "etcd failed"
+    start_repair(fleet)
     assert await RecordProblems().run(coordinator) is DONE
     assert await gate() is DONE
     coordinator.etcd = lambda *_: Etcd(sick=(2, 3))

@@ -1,0 +1,23 @@
+"""Every command that starts a rollout has all of its flags."""
+
+from __future__ import annotations
+
+import click
+import pytest
+from kfctl.cli.rollout_options import rollout_options
+
+from tests.support.kfctl.cli import Kfctl
+
+COMMANDS = (
+    *("upgrade apply", "upgrade component", "upgrade rollback", "node reboot", "self-upgrade"),
+    *("convert", "apply", "restart", "load-balancer set"),
+    *("certs renew", "certs rotate-ca", "certs rotate-sa-key", "certs rotate-encryption-key"),
+)
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_command_has_the_rollout_flags(kfctl: Kfctl, command: str) -> None:
+    flags = [each.opts[0] for each in click.command("any")(rollout_options(lambda rollout: None)).params]
+    shown = kfctl(*command.split(), "--help").stdout
+    assert flags
+    assert [flag for flag in flags if f"\n  {flag} " not in shown] == []
