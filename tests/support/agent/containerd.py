@@ -99,7 +99,7 @@ def _cri_configuration(channel: grpc.Channel, log: Path) -> dict[str, Any]:
             call: Any = channel.unary_unary("/runtime.v1.RuntimeService/Status")
             return bytes(call(b"\x08\x01", timeout=60, wait_for_ready=True))  # verbose = true
         except grpc.RpcError as error:
-            if error.code() == grpc.StatusCode.UNKNOWN:  # the plugin is still starting
+            if error.code() in (grpc.StatusCode.UNKNOWN, grpc.StatusCode.UNAVAILABLE):  # the plugin is still starting
                 return None
             raise AssertionError([line for line in log.read_text().splitlines() if "level=info" not in line]) from error
 
