@@ -129,6 +129,7 @@ async def test_host_that_was_reset_while_offline_gets_a_newer_generation(running
         call = stub.Connect()
         hello = fleet_pb2.Hello(protocol=1, time=time.time(), generation=57)  # from before the reset
         await call.write(fleet_pb2.ConnectRequest(hello=hello))
+        assert (await call.read()).routes
         answer = await call.read()
         call.cancel()
     spec = document.decode(answer.spec, NodeSpec, "spec")
