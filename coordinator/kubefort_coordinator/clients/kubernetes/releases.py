@@ -80,7 +80,7 @@ async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str)
     """
 
     async def write(release: bytes) -> None:
-        packed = base64.b64encode(gzip.compress(release)).decode()
+        packed = base64.b64encode(await asyncio.to_thread(gzip.compress, release)).decode()
         patch = {"metadata": {"labels": {"status": revision.status}}, "stringData": {"release": packed}}
         await api.patch("Secret", revision.secret, patch, revision.namespace)
 
@@ -105,7 +105,7 @@ async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str)
 async def _read(api: KubernetesClient, revision: Revision) -> bytes:
     secret = await api.get("Secret", revision.secret, revision.namespace) or {}
     packed = base64.b64decode(base64.b64decode(secret["data"]["release"]))
-    return zlib.decompressobj(wbits=31).decompress(packed, _MAX_BYTES)
+    return await asyncio.to_thread(zlib.decompressobj(wbits=31).decompress, packed, _MAX_BYTES)
 
 
 def objects(text: str) -> list[Object]:
