@@ -88,7 +88,8 @@ def _bundle_manifests(inputs: Inputs, directory: Path) -> Iterator[Case]:
 def _backups(inputs: Inputs, directory: Path) -> Iterator[Case]:
     for held in World(directory).ports:
         held.close()
-    packed, key, target = backup.pack(directory / "state"), encryption.new_key(), directory / "restored"
+    packed = backup._archive(backup._contents(directory / "state"))
+    key, target = encryption.new_key(), directory / "restored"
     encrypted = encryption.encrypt(packed, encryption.public_key(key))
     with tarfile.open(fileobj=io.BytesIO(packed)) as tar:
         members = {each.name: stream.read() for each in tar if (stream := tar.extractfile(each))}

@@ -68,11 +68,6 @@ def _is_replaceable(file: Path) -> bool:
         return reader.read(len(encryption.MAGIC)) in (b"", encryption.MAGIC)
 
 
-def pack(directory: Path) -> bytes:
-    """Return a .tar.gz of a coordinator's directory, running or not. Raises KubefortError if it has no state."""
-    return _archive(_contents(directory))
-
-
 def _contents(directory: Path) -> dict[str, bytes]:
     record = next((directory / name for name in (RECORD, REPLICA) if (directory / name).exists()), None)
     if record is None:

@@ -93,7 +93,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
     try:
         for round_ in range(5):
             directory = original.directory.with_name(f"copy{round_}")
-            backup.restore(backup.pack(original.directory), directory, "192.0.2.2")
+            backup.restore(backup._archive(backup._contents(original.directory)), directory, "192.0.2.2")
             copy = Coordinator(directory)
             found.append(len({each.key_hashes for each in copy.records.operators()}))
             copy.close()
