@@ -7,6 +7,7 @@ add its name to kubefort.model.operation.GateName.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
@@ -28,6 +29,7 @@ ERROR_RATIO_MARGIN = 0.01
 """Fraction of API requests that may fail in addition to the baseline error ratio."""
 COMMAND_TIMEOUT_S = 60.0
 MEASURE_TIMEOUT_S = 30.0
+MEASURE_RETRIES_S = (0.5, 2.0)
 TOLERATED_FAILURES = 3
 """Number of failed requests that is always tolerated, so that a small sample does not fail the gate."""
 
@@ -155,7 +157,7 @@ async def measure_problems(coordinator: Coordinator, ignored: Sequence[GateName]
     async def measure(gate: GateName, field: str, read: Callable[[Coordinator], Awaitable[Any]]) -> None:
         try:
             if gate not in ignored:
-                found[field] = await within(MEASURE_TIMEOUT_S, read(coordinator))
+                found[field] = await within(MEASURE_TIMEOUT_S, _with_retries(read, coordinator))
         except (KubefortError, TimeoutError):
             unmeasured.add(gate)
 
@@ -169,6 +171,15 @@ async def measure_problems(coordinator: Coordinator, ignored: Sequence[GateName]
     )
     names = {field: tuple(found.pop(field, ())) for field in ("nodes", "api_servers", "etcd_members")}
     return HealthBaseline(**{**found, **names}, unmeasured=tuple(sorted(unmeasured)))
+
+
+async def _with_retries(read: Callable[[Coordinator], Awaitable[Any]], coordinator: Coordinator) -> Any:
+    """Repeat a failed read, so that one lost request does not turn off a gate for a whole rollout."""
+    for pause in MEASURE_RETRIES_S:
+        with contextlib.suppress(KubefortError):
+            return await read(coordinator)
+        await asyncio.sleep(pause)
+    return await read(coordinator)
 
 
 async def _ready_pods(coordinator: Coordinator) -> dict[str, int]:

@@ -6,9 +6,11 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from kubefort.errors import Unavailable
 from kubefort.model.operation import GateSettings, RestartArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import NodeStatus
+from kubefort_coordinator.cluster.health import health_gates
 from kubefort_coordinator.cluster.health.host_health import not_converged
 
 from tests.support.coordinator.crash_injection import Killer, live_through
@@ -91,6 +93,22 @@ async def test_no_gate_blocks_the_restart_of_a_sick_etcd_member(running: Running
     await running.world.until(lambda: restart_times(running, "etcd")[1] != "")
     running.fakes.etcd.sick.clear()
     assert (await running.end(id)).status == "succeeded"
+
+
+async def test_one_lost_request_does_not_turn_off_a_gate(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await running.bootstrap()
+    read, failures = health_gates._unready_nodes, [Unavailable("connection reset")]
+
+    async def lossy(*arguments: Any) -> Any:
+        if failures:
+            raise failures.pop()
+        return await read(*arguments)
+
+    monkeypatch.setattr(health_gates, "_unready_nodes", lossy)
+    found = await health_gates.measure_problems(running.world.coordinator, ())
+    assert (failures, found.unmeasured) == ([], ())
+    failures += [Unavailable("connection refused")] * 3
+    assert (await health_gates.measure_problems(running.world.coordinator, ())).unmeasured == ("nodes",)
 
 
 async def test_workers_restart_in_batches_and_a_failed_gate_stops_the_rest(running: Running) -> None:
