@@ -9,7 +9,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model import host_files
 from kubefort.model.cluster import RunMode
-from kubefort.model.document import Document, encode
+from kubefort.model.document import Document
 from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments, RolloutOptions
 from kubefort.model.reboot import drain_settings
 
@@ -101,7 +101,7 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: cluster.yaml, the files that it names, and the rollout flags."""
-    options = encode(arguments.applied_to(RolloutOptions()))
+    options = repr(arguments.applied_to(RolloutOptions())).encode()  # JSON omits a default only if it was not given
     return arguments.content + "".join(arguments.stored.values()).encode() + options
 
 
