@@ -46,6 +46,9 @@ SETTINGS = {
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", VERSION, 1, 1, with_vip=False)
+    for number, host in enumerate(operator.hosts, 1):
+        host.run("sysctl", "-w", "net.ipv6.conf.all.disable_ipv6=0", "net.ipv6.conf.eth0.disable_ipv6=0")
+        host.run("ip", "address", "add", f"fd00:77::{number}/64", "dev", "eth0", "nodad")
     operator.install()
     operator.first.put(bundle.ensure(VERSION), BUNDLE)
     document = json.loads(operator.cluster_file()) | SETTINGS
