@@ -10,7 +10,7 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, Protocol
 
@@ -41,21 +41,21 @@ class Storage(Protocol):
         """Release the file after the host was killed."""
 
 
-@dataclass(frozen=True)
+@dataclass(unsafe_hash=True)
 class Host(ABC):
     """A lab host. Get one from Lab.create or Lab.host.
 
     Attributes:
         name: The host name.
         suite: The Debian release.
-        address: The IPv4 address of eth0, which is the same at every boot.
+        address: The IPv4 address of eth0, which is the same at every boot until Lab.set_address or Lab.move.
     """
 
     lab: str
     name: str
     suite: str
     image: str
-    address: str
+    address: str = field(compare=False)
 
     environment: ClassVar[Mapping[str, str]] = ENVIRONMENT
 

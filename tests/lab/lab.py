@@ -41,6 +41,7 @@ class Lab:
         self.name = name
         self._lock = threading.RLock()
         self._held = ExitStack()
+        self._hosts: dict[str, Host] = {}
         self._directory = cache() / "labs" / name
         self._state: _State = {"subnet": "", "hosts": {}, "partitions": []}
         if self._file.exists():
@@ -60,10 +61,12 @@ class Lab:
     @property
     def hosts(self) -> list[Host]:
         """All hosts, in the order of their creation."""
-        return [
-            KINDS[fields.get("kind", "container")](self.name, name, fields["suite"], fields["image"], fields["address"])
-            for name, fields in self._state["hosts"].items()
-        ]
+        with self._lock:
+            for name, fields in self._state["hosts"].items():
+                if name not in self._hosts:
+                    kind = KINDS[fields["kind"]]
+                    self._hosts[name] = kind(self.name, name, fields["suite"], fields["image"], fields["address"])
+            return [self._hosts[name] for name in self._state["hosts"]]
 
     def host(self, name: str) -> Host:
         for host in self.hosts:
@@ -118,6 +121,7 @@ class Lab:
         with self._lock:
             for host in hosts:
                 self._state["hosts"].pop(host.name, None)
+                self._hosts.pop(host.name, None)
             self._save()
 
     def down(self) -> None:
@@ -134,6 +138,41 @@ class Lab:
             network.remove(self.name)
         self._state = {"subnet": "", "hosts": {}, "partitions": []}
         self._file.unlink()
+
+    # -- new addresses
+
+    def set_address(self, host: Host, address: str) -> None:
+        """Give a container host that is off another address in the lab's subnet."""
+        self._disconnect(host)
+        self._connect(host, address)
+
+    def move(self, *hosts: Host) -> None:
+        """Move container hosts that are off (default: all) to a new subnet, and remove the old one.
+
+        Each host keeps the last byte of its address. No other host may exist.
+        """
+        chosen = hosts or self.hosts
+        each(self._disconnect, chosen)
+        with locked("network"):
+            self._state["subnet"] = network.free_subnet()
+            network.remove(self.name)
+            network.create(self.name, self._state["subnet"])
+        prefix = self._state["subnet"].rpartition(".")[0]
+        for host in chosen:
+            self._connect(host, f"{prefix}.{host.address.rpartition('.')[2]}")
+
+    def _disconnect(self, host: Host) -> None:
+        if not isinstance(host, ContainerHost) or host.powered:
+            raise LabError(f"cannot change the address of {host.name}: expected a container host that is off")
+        run("docker", "network", "disconnect", network.network_name(self.name), host.container)
+
+    def _connect(self, host: Host, address: str) -> None:
+        assert isinstance(host, ContainerHost)
+        run("docker", "network", "connect", f"--ip={address}", network.network_name(self.name), host.container)
+        say(f"{host.name} now has the address {address}")
+        with self._lock:
+            host.address = self._state["hosts"][host.name]["address"] = address
+            self._save()
 
     # -- faults that affect several hosts
 

@@ -129,3 +129,15 @@ def test_a_host_that_reboots_itself_returns_with_a_new_boot_id(one: Host) -> Non
     until("the host has a new boot ID", lambda: boot_id() != before, 90)
     assert one.wait_boot() == "running"
     assert len(one.read("/proc/sys/kernel/random/boot_id")) == len(before)
+
+
+def test_hosts_get_other_addresses_while_they_are_off(lab: Lab, one: Host, two: Host) -> None:
+    old = one.address.rpartition(".")[0]
+    lab.cut_power()
+    lab.set_address(one, f"{old}.99")
+    lab.move()
+    lab.restore_power(wait=True)
+    assert one.address.endswith(".99")
+    assert not one.address.startswith(f"{old}.")
+    assert f"inet {one.address}/24" in one.run("ip", "address", "show", "eth0")
+    assert reaches(one, two)
