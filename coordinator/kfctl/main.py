@@ -46,6 +46,7 @@ SECTIONS = {
     "Nodes": {
         "nodes": "List the cluster's hosts.",
         "node": "Drain, label, pause, reboot, remove or replace a node.",
+        "reconnect": "Connect this host to the coordinator at a new address.",
         "reset": "Remove a host without draining it, and clean it up.",
     },
     "etcd and recovery": {

@@ -40,6 +40,16 @@ CLEANUP_TIMEOUT_S = 600.0
 _REQUEST_KEY = "request.key"
 
 
+def parse_address(address: str, hint: str) -> tuple[str, int]:
+    """Return the host and the enrolment port in a coordinator's HOST or HOST:PORT. Raises InvalidInput with `hint`."""
+    match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::(\d{1,5}))?", address)
+    bare = re.fullmatch(r"[0-9A-Fa-f]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", address)
+    if match is None and bare is None:
+        raise InvalidInput(f'invalid coordinator address "{address}" (expected HOST or HOST:PORT)', hint)
+    host = (match[1] if match else address).strip("[]")
+    return host, int(match[2]) if match and match[2] else paths.ENROLMENT_PORT
+
+
 @dataclass(frozen=True)
 class JoinTarget:
     """The arguments of a join command: the coordinator's host and port, the token, and the CA certificate hash."""
@@ -53,16 +63,11 @@ class JoinTarget:
     def parse(cls, address: str, token: str, ca_cert_hash: str) -> JoinTarget:
         """Validate the arguments of a join command. Raises InvalidInput that names the malformed one."""
         hint = "copy the join command again, or run `kfctl token create` to get a new one"
-        match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::(\d{1,5}))?", address)
-        bare = re.fullmatch(r"[0-9A-Fa-f]*:[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", address)
-        if match is None and bare is None:
-            raise InvalidInput(f'invalid coordinator address "{address}" (expected HOST or HOST:PORT)', hint)
+        host, port = parse_address(address, hint)
         if not re.fullmatch(r"[a-z0-9]{6}\.[a-z0-9]{16}", token):
             raise InvalidInput("invalid token (expected the format xxxxxx.yyyyyyyyyyyyyyyy)", hint)
         if not re.fullmatch(r"sha256:[0-9a-fA-F]{64}", ca_cert_hash):
             raise InvalidInput("invalid --ca-cert-hash (expected sha256: and 64 hexadecimal digits)", hint)
-        host = (match[1] if match else address).strip("[]")
-        port = int(match[2]) if match and match[2] else paths.ENROLMENT_PORT
         return cls(host, port, token, ca_cert_hash.lower())
 
     @property
@@ -124,7 +129,7 @@ async def follow(member: Member, target: JoinTarget) -> Member:
         return member
     await asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash)
     fleet = host_port(target.host, port)
-    _set_coordinator_address(fleet)
+    set_coordinator_address(fleet)
     return replace(member, fleet_address=fleet)
 
 
@@ -155,12 +160,17 @@ async def wait_for_cleanup(note: Callable[[str], None], timeout: float = CLEANUP
         await asyncio.sleep(0.5)
 
 
-async def _is_cleaning() -> bool:
+def stored_spec() -> NodeSpec | None:
+    """Return the spec that this host's agent has stored, or None if there is no readable one."""
     try:
-        spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, "the stored spec")
+        return document.decode(paths.SPEC.read_bytes(), NodeSpec, "the stored spec")
     except (OSError, InvalidInput):
-        return False
-    return spec.stage == "absent" and await this_host.is_active(AGENT)
+        return None
+
+
+async def _is_cleaning() -> bool:
+    spec = stored_spec()
+    return spec is not None and spec.stage == "absent" and await this_host.is_active(AGENT)
 
 
 def _key(directory: Path) -> str:
@@ -196,7 +206,7 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> M
     if not answer.member and enrolled() is None:
         # An interrupted reset can leave another cluster's spec behind. Its term would fence this coordinator.
         files.remove(paths.SPEC)
-    _set_coordinator_address(fleet)
+    set_coordinator_address(fleet)
     who.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)
     return Member(who, fleet, False, answer.member)
@@ -232,13 +242,13 @@ def _is_busy(error: Unavailable) -> bool:
     return isinstance(error, identity.NoHandshake)
 
 
-def _set_coordinator_address(fleet: str) -> None:
-    """Write the coordinator's address to agent.yaml, preserving the other settings."""
+def set_coordinator_address(*fleet: str) -> None:
+    """Write the addresses (host:port) that the agent tries in order to agent.yaml, preserving the other settings."""
     try:
         known = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())
     except (FileNotFoundError, yaml.YAMLError):
         known = None
-    settings = {**(known if isinstance(known, dict) else {}), "coordinator": [fleet]}
+    settings = {**(known if isinstance(known, dict) else {}), "coordinator": list(fleet)}
     files.write(paths.AGENT_CONFIG, yaml.safe_dump(settings), 0o644)
 
 

@@ -134,6 +134,10 @@ class NoHandshake(Unavailable):
     """The server accepted the connection, but closed it or stayed silent, as a busy coordinator does."""
 
 
+class UnknownCA(Refused):
+    """No certificate of the server has the expected hash."""
+
+
 def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
     """Fetch the PEM CA certificate with the hash `ca_cert_hash` from the server at `address` (host:port). Blocks.
 
@@ -167,7 +171,7 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
         if public_key_hash(certificate) == ca_cert_hash.lower():
             _check_time(found)
             return certificate.public_bytes(serialization.Encoding.PEM).decode()
-    raise Refused(
+    raise UnknownCA(
         f"cannot verify the coordinator at {address}: no certificate matches the CA certificate hash {ca_cert_hash}",
         "copy the join command from `kfctl token create` again; a rotation of the fleet CA changes the hash. "
         "If it is current, another server is using this address",

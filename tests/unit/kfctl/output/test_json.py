@@ -123,6 +123,7 @@ COMMANDS = {
     "operator revoke": "admin@laptop --yes",
     "reset": "w1 --yes",
     "version": "",
+    "reconnect": "127.0.0.1:PORT --dry-run",
 }
 
 
@@ -172,6 +173,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
     monkeypatch.setattr(this_host, "advertise_address", here)
     monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
+    monkeypatch.setattr(paths, "AGENT_CONFIG", tmp_path / "agent.yaml")
     facts = Facts("cp1", "m", "10.0.0.1", ("10.0.0.1",), time=998.5)
     status = NodeStatus(
         observed_generation=3,
@@ -220,6 +222,9 @@ def test_json_output_of_every_command_matches_documented_shape(
             "PIN", identity.certificate_hash(fake.ca.pem)
         )
         own = ("--kfctl-config", "new.json") if command in ("operator request", "operator accept") else ()
+        if command == "reconnect":  # the commands before it need a host that has not joined
+            fake.ca.identity("cp1").save(paths.IDENTITY)
+            paths.AGENT_CONFIG.write_text(f"coordinator: [192.0.2.9:{coordinator.port}]")
         result = kfctl(*own, *command.split(), "-o", "json", *typed.split())
         if command == "operator request":
             Path("alice.csr").write_text(json.loads(result.stdout)["csr"])

@@ -1,0 +1,86 @@
+"""The steps of `kfctl reconnect`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import msgspec
+from kubefort.errors import Refused, Unavailable
+from kubefort.kubeadm.addresses import host_port, split_endpoint
+from kubefort.pki import fleet_ca, identity
+
+from kfctl.actions.join import when_available
+from kfctl.api import credentials
+from kfctl.cli.options import Output
+from kfctl.local import enrolment, this_host
+from kfctl.local.enrolment import Member
+from kfctl.output.formatting import print_result
+
+
+async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, output: Output) -> None:
+    """Verify the coordinator at `address`, and point this host's agent and kfctl at it.
+
+    A host that has lost its own address does not need an answer: after a move, the coordinator may not serve until
+    `kfctl relocate` has run. The agent verifies the coordinator on every connection, and keeps the previous address.
+    """
+    this_host.require_root("reconnect")
+    host, port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
+    known = enrolment.enrolled()
+    if known is None:
+        raise Refused("this host has not joined a cluster", "run `kfctl token create` on the coordinator's host")
+    member = replace(known, fleet_address=host_port(host, split_endpoint(known.fleet_address)[1]))
+    name, addresses = member.identity.common_name, [member.fleet_address]
+    status, text = "connected", f"{name} uses the coordinator at {host}."
+    try:
+        await when_available(
+            lambda: _verify(member, host_port(host, port)), wait_s, lambda note: click.echo(note, err=True)
+        )
+    except Unavailable as error:
+        if wait_s or not await _has_moved():
+            raise
+        addresses.append(known.fleet_address)
+        status = "waiting"
+        text = (
+            f"{name} will use the coordinator at {host}, which does not respond yet: {error.message}\n"
+            f"Run `kfctl relocate` on that host. If {host} is not its address, run this command again."
+        )
+    if dry_run:
+        status, text = "dry-run", f"would connect {name} to the coordinator at {host} and restart kubefort-agent"
+    else:
+        enrolment.set_coordinator_address(*dict.fromkeys(addresses))
+        point_operator_at(config, member)
+        await this_host.start_service(enrolment.AGENT, restart=True)
+    print_result(output, text, status, host=name, coordinator=host)
+
+
+async def _verify(member: Member, enrolment_address: str) -> None:
+    """Raise Refused unless the server has this host's fleet CA and accepts the host, or Unavailable."""
+    for ca in fleet_ca.certificates(member.identity.ca):
+        try:
+            await asyncio.to_thread(identity.fetch_ca, enrolment_address, identity.certificate_hash(ca))
+        except identity.UnknownCA:
+            continue
+        await enrolment.own_state(member)  # anybody can show the CA certificate; this handshake proves the key
+        return
+    raise Refused(
+        f"the server at {enrolment_address} does not have the fleet CA of this host's cluster",
+        "check the address; if the fleet CA was rotated while this host was away, run "
+        f"`kfctl node readmit {member.identity.common_name}` on the coordinator's host",
+    )
+
+
+async def _has_moved() -> bool:
+    spec, assigned = enrolment.stored_spec(), await this_host.addresses()
+    return spec is not None and bool(assigned) and spec.node.address not in assigned
+
+
+def point_operator_at(config: Path, member: Member) -> None:
+    """Write the coordinator's address to kfctl.json, if this host has one for the same cluster."""
+    with contextlib.suppress(Unavailable):
+        operator = credentials.read(config)
+        if fleet_ca.fleet_id(operator.identity.ca) == fleet_ca.fleet_id(member.identity.ca):
+            credentials.save(config, msgspec.structs.replace(operator, address=member.fleet_address))
