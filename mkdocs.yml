@@ -49,6 +49,7 @@ nav:
       - tasks/signing.md
       - tasks/containerd.md
       - tasks/adopt-kubeadm.md
+      - tasks/small-clusters.md
       - tasks/add-nodes.md
       - tasks/unattended-joins.md
       - tasks/remove-nodes.md

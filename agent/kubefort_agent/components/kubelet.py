@@ -110,7 +110,8 @@ def flags(context: Context) -> dict[str, FlagValue]:
 
 def _taints(context: Context) -> tuple[Taint, ...]:
     """Return the taints to register with, so that no pod is scheduled before the coordinator sets them."""
-    roles = context.rules.control_plane_taints if context.spec.is_control_plane else ()
+    is_reserved = context.spec.is_control_plane and not context.spec.cluster.control_plane_workloads
+    roles = context.rules.control_plane_taints if is_reserved else ()
     return (*(Taint(key, "NoSchedule") for key in roles), *context.spec.node.taints)
 
 

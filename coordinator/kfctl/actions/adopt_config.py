@@ -16,7 +16,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, CAName, Cluster, ProvidedCA
 from kubefort.model.document import Object
-from kubefort.model.versions import parse, rules
+from kubefort.model.versions import ROLE_KEYS, parse, rules
 
 from kfctl.actions import adopt_fields
 from kfctl.actions.adopt_fields import Loss
@@ -101,6 +101,7 @@ def cluster_file(found: KubeadmState) -> Object:
         "externalEtcd": config["etcd"].get("external", {}).get("endpoints"),
         "components": {name: settings for name, settings in components.items() if settings},
         **node_settings(config, found.addons, found.kubelet, proxy),
+        "controlPlaneWorkloads": not any(_is_reserved(node) for node in found.nodes if _is_plane(found, node)),
         "hosts": sorted((_host(found, node) for node in found.nodes), key=lambda host: (host["role"], host["name"])),
     }
     kept = {
@@ -190,10 +191,18 @@ def _sections(config: Object) -> dict[str, Object]:
 
 
 def _host(found: KubeadmState, node: Object) -> Object:
-    name, labels = node["metadata"]["name"], node["metadata"].get("labels") or {}
     address = next((each["address"] for each in node["status"]["addresses"] if each["type"] == "InternalIP"), "")
-    plane = name in found.endpoints or "node-role.kubernetes.io/control-plane" in labels
-    return {"name": name, "role": CONTROL_PLANE if plane else WORKER, "address": address}
+    role = CONTROL_PLANE if _is_plane(found, node) else WORKER
+    return {"name": node["metadata"]["name"], "role": role, "address": address}
+
+
+def _is_plane(found: KubeadmState, node: Object) -> bool:
+    name, labels = node["metadata"]["name"], node["metadata"].get("labels") or {}
+    return name in found.endpoints or "node-role.kubernetes.io/control-plane" in labels
+
+
+def _is_reserved(node: Object) -> bool:
+    return any(taint["key"] in ROLE_KEYS for taint in (node.get("spec") or {}).get("taints") or ())
 
 
 def _cas(found: KubeadmState) -> Object:

@@ -31,6 +31,7 @@ class InitOptions:
     ignored: tuple[str, ...]
     load_balancer: LoadBalancer | Literal[""] = ""
     service_addresses: tuple[str, ...] = ()
+    control_plane_workloads: bool = False
 
     @property
     def names_cluster(self) -> bool:
@@ -43,6 +44,7 @@ class InitOptions:
             or self.pod_subnets
             or self.service_subnets
             or self.service_addresses
+            or self.control_plane_workloads
         )
 
 
@@ -87,6 +89,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
         load_balancer=options.load_balancer or cluster.load_balancer,
         pod_subnets=options.pod_subnets or cluster.pod_subnets,
         service_subnets=options.service_subnets or cluster.service_subnets,
+        control_plane_workloads=options.control_plane_workloads or cluster.control_plane_workloads,
     )
     found = validate(cluster, file.hosts, new=True)
     errors = [str(problem) for problem in found if problem.severity == "error"]

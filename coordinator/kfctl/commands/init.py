@@ -61,6 +61,11 @@ from kfctl.cli.source_options import Sources, source_options
     metavar="RANGE[,RANGE]",
     help="Unused addresses for Services of type LoadBalancer, such as 10.0.0.200-10.0.0.220. Also accepts CIDRs.",
 )
+@click.option(
+    "--control-plane-workloads",
+    is_flag=True,
+    help="Run ordinary pods on the control-plane hosts too. A cluster without workers needs this.",
+)
 @source_options
 @ignore_option
 @timeout_option("30m")
@@ -78,6 +83,7 @@ def command(
     pod_network_cidr: str | None,
     service_cidr: str | None,
     service_addresses: str | None,
+    control_plane_workloads: bool,
     sources: Sources,
     ignored: tuple[str, ...],
     timeout: float,
@@ -97,6 +103,8 @@ def command(
 
     \b
     Examples:
+      # Create a cluster that runs pods on this host
+      kfctl init --control-plane-workloads
       # Create a cluster with a virtual IP for the API
       kfctl init --vip 10.0.0.100
       # Create a cluster from a configuration file, without internet access
@@ -116,6 +124,7 @@ def command(
         pod_subnets=tuple(pod_network_cidr.split(",")) if pod_network_cidr else (),
         service_subnets=tuple(service_cidr.split(",")) if service_cidr else (),
         service_addresses=tuple(map(str.strip, service_addresses.split(","))) if service_addresses else (),
+        control_plane_workloads=control_plane_workloads,
         ignored=ignored,
     )
     run(dry_init(options, output) if dry_run else init(with_bundle(options, sources, output), timeout, output))

@@ -231,6 +231,7 @@ class Enrolment(EnrolmentServiceServicer):
             key_hashes=(key_hash,),
             labels={**token.labels, **declared.labels},
             taints=tuple({(each.key, each.effect): each for each in (*token.taints, *declared.taints)}.values()),
+            untainted=declared.untainted,
             run_modes=entry.run_modes if entry else {},
             kubelet=entry.own_kubelet if entry else HostKubelet(),
             key_step=cluster.rotation.done if cluster.rotation else "",

@@ -215,6 +215,8 @@ def render(
     """
     cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
     cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), **_COORDINATOR_ONLY)
+    if host.untainted:
+        cluster = msgspec.structs.replace(cluster, control_plane_workloads=True)
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(

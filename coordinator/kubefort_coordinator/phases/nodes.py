@@ -78,6 +78,7 @@ class RegisterNodes(Phase):
 
     hosts: tuple[str, ...] = ()
     before_addons: bool = False
+    keep_taints: bool = False
     name: ClassVar[str] = "register-nodes"
 
     @property
@@ -103,7 +104,8 @@ class RegisterNodes(Phase):
         if current is None:
             return not_converged(coordinator, host.name) or f"the kubelet on {host.name} to register"
         status = coordinator.sessions.session(host.name).status
-        patch = node_patch(current, labelled_node_of(cluster, host), cluster, status)
+        node, own = labelled_node_of(cluster, host), coordinator.publisher.spec(host.name).cluster
+        patch = node_patch(current, node, own, status, registering=not self.keep_taints)
         if patch:
             await kubernetes.patch_node(host.name, patch)
         ready, why = await kubernetes.node_ready(host.name)

@@ -413,6 +413,9 @@ class Cluster(Document, frozen=True):
 
     Example: {addresses: [10.0.0.200-10.0.0.220]}
     """
+    control_plane_workloads: Annotated[bool, Setting("rollout", public=True, adopt=True)] = False
+    """Whether [control-plane hosts run workloads](../tasks/small-clusters.md). If so, their nodes have neither the
+    control-plane taint nor the label that excludes them from load balancers."""
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

@@ -109,11 +109,13 @@ class Rules:
 
 
 _CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-_NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
+NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
 _MASTER = "node-role.kubernetes.io/master"
+ROLE_KEYS = (_CONTROL_PLANE, _MASTER)
+"""The keys of the label and the taint of a control-plane node, in any version."""
 
 ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
-    ((21, 0), {"control_plane_labels": (_MASTER, _CONTROL_PLANE, _NO_BALANCERS), "pod_infra_image_flag": True}),
+    ((21, 0), {"control_plane_labels": (_MASTER, _CONTROL_PLANE, NO_BALANCERS), "pod_infra_image_flag": True}),
     (
         (22, 0),
         {
@@ -136,7 +138,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
     (
         (24, 0),
         {
-            "control_plane_labels": (_CONTROL_PLANE, _NO_BALANCERS),
+            "control_plane_labels": (_CONTROL_PLANE, NO_BALANCERS),
             "control_plane_taints": (_MASTER, _CONTROL_PLANE),
             "versioned_kubelet_config_map": False,
             "helm": "3.12.3",

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from kubefort.model.document import Object
 from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, SHARING_ANNOTATION, parse_address
+from kubefort.model.versions import NO_BALANCERS
 
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient, readiness
 from kubefort_coordinator.clients.kubernetes.paths import KNOWN, object_path
@@ -17,7 +18,6 @@ from kubefort_coordinator.clients.kubernetes.watch import key_of
 MANAGER = "kubefort-load-balancer"
 """The field manager of the statuses that Kubefort writes, and the source of its Events."""
 SERVICE_NAME = "kubernetes.io/service-name"
-EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
 SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.io/v1beta1/endpointslices")
 """Kubernetes 1.20 has only the second."""
 
@@ -175,7 +175,7 @@ def endpoints_of(found: Object) -> Endpoints:
 def node_of(found: Object) -> NodeState:
     """Summarize a Node."""
     cordoned = bool((found.get("spec") or {}).get("unschedulable"))
-    return NodeState(readiness(found)[0], cordoned, EXCLUDED in (found["metadata"].get("labels") or {}))
+    return NodeState(readiness(found)[0], cordoned, NO_BALANCERS in (found["metadata"].get("labels") or {}))
 
 
 async def write_status(api: KubernetesClient, service: Service, addresses: tuple[str, ...]) -> None:

@@ -80,7 +80,7 @@ class RetireEtcdMember(Phase):
 
 def phases(arguments: RebuildEtcdArguments, _: Coordinator) -> tuple[Phase, ...]:
     host = arguments.host
-    return (RetireEtcdMember(host, arguments.force), JoinEtcd(host), RegisterNodes(hosts=(host,)))
+    return (RetireEtcdMember(host, arguments.force), JoinEtcd(host), RegisterNodes(hosts=(host,), keep_taints=True))
 
 
 def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:

@@ -217,7 +217,7 @@ class DeleteHost(Phase):
         remaining = {name: metadata for name, metadata in record.node_metadata.items() if name != recipient}
         record, metadata = (
             msgspec.structs.replace(record, node_metadata=remaining),
-            LabelsAndTaints(host.labels, host.taints),
+            LabelsAndTaints(host.labels, host.taints, host.untainted),
         )
         coordinator.publisher.update_cluster(
             node_metadata=remaining
@@ -318,11 +318,14 @@ def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> N
             f"cannot remove {host.name}: it is the last control-plane host",
             f"join another one first; to delete the cluster, run `kfctl reset` for each host, {host.name} last",
         )
-    if host.joined and host.role not in {CONTROL_PLANE, *(each.role for each in others)} and not force:
+    shared = coordinator.records.require_cluster().cluster.control_plane_workloads if host.joined else False
+    is_last = host.role != CONTROL_PLANE and not any(each.role == host.role or each.untainted for each in others)
+    if host.joined and is_last and not shared and not force:
         raise Refused(
             f"cannot remove {host.name}: it is the last worker, and only pods that tolerate the control-plane taint "
             "could be scheduled",
-            f"join another worker first, or run `kfctl node remove {host.name} --force` to remove it anyway",
+            "join another worker first, or set controlPlaneWorkloads: true with `kfctl apply`, "
+            f"or run `kfctl node remove {host.name} --force` to remove it anyway",
         )
 
 

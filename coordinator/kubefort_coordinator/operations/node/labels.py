@@ -9,9 +9,9 @@ from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import LabelArguments, NodeChange
-from kubefort.model.versions import parse, rules
+from kubefort.model.versions import ROLE_KEYS
 
-from kubefort_coordinator.clients.kubernetes.node_labels import apply_label_change, label_change_patch
+from kubefort_coordinator.clients.kubernetes.node_labels import apply_label_change, is_untainted, label_change_patch
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
@@ -32,7 +32,8 @@ class LabelNode(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
         labels, taints = apply_label_change(host.labels, host.taints, self.change)
-        coordinator.publisher.update_host(self.host, labels=labels, taints=taints)
+        untainted = host.role == CONTROL_PLANE and is_untainted(host.untainted, self.change)
+        coordinator.publisher.update_host(self.host, labels=labels, taints=taints, untainted=untainted)
         kubernetes = coordinator.kubernetes()
         node = await kubernetes.get("Node", self.host)
         if node is None:
@@ -44,7 +45,7 @@ class LabelNode(Phase):
 
 
 def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
-    """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a reserved key."""
+    """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a role label."""
     drain.require_node(arguments.host, coordinator)
     change = arguments.change
     labels = {key: value or "" for key, value in change.labels.items()}
@@ -53,15 +54,12 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
     if not labels and not change.taints and not change.untaint:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
-    if coordinator.records.require_host(arguments.host).role == CONTROL_PLANE:
-        table = rules(parse(coordinator.records.require_cluster().cluster.kubernetes_version))
-        named = {*labels, *(t.key for t in change.taints), *(name.partition(":")[0] for name in change.untaint)}
-        reserved = sorted(named & {*table.control_plane_labels, *table.control_plane_taints})
-        if reserved:
-            raise Refused(
-                f"cannot change {', '.join(reserved)}: every upgrade sets it on control-plane nodes again",
-                "add a toleration to the pods instead",
-            )
+    reserved = sorted(labels.keys() & ROLE_KEYS)
+    if reserved and coordinator.records.require_host(arguments.host).role == CONTROL_PLANE:
+        raise Refused(
+            f"cannot change the label {', '.join(reserved)}: it marks {arguments.host} as a control-plane node",
+            f"to run pods on it, remove the taint instead: kfctl node taint {arguments.host} {reserved[0]}-",
+        )
 
 
 def title(arguments: LabelArguments) -> str:

@@ -23,6 +23,7 @@ from kubefort.model.removed_flags import unknown
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
+from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch, workloads_change
 from kubefort_coordinator.cluster import runtimes, stored_files
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
@@ -73,6 +74,7 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
         *_rollout(arguments, coordinator, [host for host in arguments.hosts if host not in at_once]),
         *((WriteFiles(hosts=tuple(at_once), fields=fields),) if at_once else ()),
         *((RemoveCoreComponents(fields=fields),) if fields.keys() & {"kube_proxy", "dns"} else ()),
+        *((AdmitWorkloads(fields=fields),) if "control_plane_workloads" in fields else ()),
         *((record,) if components or modes or fields else ()),
         *((ApplyObjects(),) if others or fields.keys() != {"files"} else ()),  # no object describes the files
         *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
@@ -395,6 +397,27 @@ class RemoveCoreComponents(Phase):
         taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
         for each in (each for each in doomed if each not in taken):
             await coordinator.kubernetes().delete(*each)
+        return DONE
+
+
+@dataclass(frozen=True)
+class AdmitWorkloads(Phase):
+    """Remove or set the control-plane taint of all control-plane nodes, as `fields` say. Running pods stay."""
+
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "admit-workloads"
+
+    @property
+    def title(self) -> str:
+        return f"{'Remove' if self.fields['control_plane_workloads'] else 'Set'} the taint of the control-plane nodes"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster, api = with_fields(coordinator.records.require_cluster().cluster, self.fields), coordinator.kubernetes()
+        for host in coordinator.hosts.control_planes():
+            coordinator.publisher.update_host(host.name, untainted=False)
+            node = await api.get("Node", host.name)
+            if node and (patch := label_change_patch(node, workloads_change(cluster, host.taints))):
+                await api.patch_node(host.name, patch)
         return DONE
 
 

@@ -39,12 +39,12 @@ def has_switched(coordinator: Coordinator, name: str) -> bool:
 
 
 async def label_node(coordinator: Coordinator, name: str, version: str) -> None:
-    """Apply the labels and taints that the node should have in `version`."""
+    """Apply the labels that the node should have in `version`, and rename its control-plane taint if it has one."""
     cluster = in_version(coordinator.records.require_cluster().cluster, version)
     current = await coordinator.kubernetes().get("Node", name)
     if current is not None:
         node = labelled_node_of(cluster, coordinator.records.require_host(name))
-        patch = node_patch(current, node, cluster, coordinator.sessions.session(name).status)
+        patch = node_patch(current, node, cluster, coordinator.sessions.session(name).status, registering=False)
         if patch:
             await coordinator.kubernetes().patch_node(name, patch)
 

@@ -76,6 +76,7 @@ class HostChanges(TypedDict, total=False):
     contested: str
     labels: dict[str, str]
     taints: tuple[Taint, ...]
+    untainted: bool
     etcd: EtcdMembership | None
     ignored_checks: tuple[str, ...]
     enrolled: float

@@ -12,9 +12,10 @@ import pytest
 from kubefort.model.document import Object
 from kubefort.model.health import Reason
 from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, ServiceLoadBalancer
+from kubefort.model.versions import NO_BALANCERS
 from kubefort_coordinator.clients.kubernetes import watch
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
-from kubefort_coordinator.clients.kubernetes.services import EXCLUDED, SERVICE_NAME
+from kubefort_coordinator.clients.kubernetes.services import SERVICE_NAME
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import service_addresses
 
@@ -33,7 +34,7 @@ class Api:
         self.client, self.old = client, version.startswith("v1.20.")
 
     async def node(self, name: str) -> None:
-        metadata = {"name": name, "labels": {EXCLUDED: ""} if name == "cp1" else {}}
+        metadata = {"name": name, "labels": {NO_BALANCERS: ""} if name == "cp1" else {}}
         status = {"conditions": [{"type": "Ready", "status": "True"}]}
         await self.client.request("POST", "/api/v1/nodes", {"metadata": metadata, "status": status})
 

@@ -68,6 +68,10 @@ def test_node_registers_with_its_taints(node: Node, version: str, taints: str | 
     assert flags(make_context(version, node)).get("register-with-taints") == taints
 
 
+def test_control_plane_that_runs_workloads_registers_without_a_taint() -> None:
+    assert "register-with-taints" not in flags(make_context("v1.36.2", CP1, control_plane_workloads=True))
+
+
 def test_authentication_authorization_and_dns_settings() -> None:
     made: Any = configuration(make_context())
     assert made["authentication"]["anonymous"] == {"enabled": False}

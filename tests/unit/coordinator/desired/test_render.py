@@ -210,6 +210,7 @@ HOST_VALUES: dict[str, Any] = {
     "restore_check": RestoreCheck("a"),
     "replaced_keys": ("sha256:2",),
     "contested": "why",
+    "untainted": True,
 }
 CLUSTER_VALUES: dict[str, Any] = {
     "cluster": Cluster("v1.36.2", load_balancer="local"),

@@ -80,7 +80,7 @@ async def test_labels_and_taints_survive_a_rejoin(running: Running) -> None:
         (LabelArguments("w-1", NodeChange()), "no label or taint"),
         (LabelArguments("w-1", NodeChange({"a b": "c"})), "not a valid label"),
         (
-            LabelArguments("cp-1", NodeChange(untaint=("node-role.kubernetes.io/control-plane:NoSchedule",))),
+            LabelArguments("cp-1", NodeChange({"node-role.kubernetes.io/control-plane": None})),
             "node-role.kubernetes.io/control-plane",
         ),
         (LabelArguments("cp-9", NodeChange({"a": "b"})), "there is no host cp-9"),

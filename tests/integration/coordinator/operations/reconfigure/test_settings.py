@@ -7,7 +7,8 @@ from typing import Any
 import grpc.aio
 import pytest
 from kubefort.model.cluster import ComponentSettings, HostEntry, Taint
-from kubefort.model.operation import ConfigureArguments, NodeChange
+from kubefort.model.operation import ConfigureArguments, LabelArguments, NodeChange
+from kubefort.model.versions import NO_BALANCERS, ROLE_KEYS
 from kubefort_coordinator.operations.reconfigure import load_balancer
 
 from tests.support.coordinator.crash_injection import Killer, live_through
@@ -156,3 +157,21 @@ async def test_configure_survives_a_crash_at_every_journal_entry(running: Runnin
     ended = await live_through(world, id)
     assert (ended.status, ended.error) == ("succeeded", "")
     assert flags(running, "etcd") == flags(running, "kube-scheduler") == ["4"] * 3
+
+
+async def test_control_plane_workloads_change_in_both_directions(running: Running) -> None:
+    await running.bootstrap()
+    coordinator, nodes = running.world.coordinator, running.fakes.kubernetes.nodes
+
+    async def run(kind: str, wanted: object) -> list[str]:
+        assert (await running.end((await running.start(kind, wanted)).id)).status == "succeeded"
+        tainted = [name for name in CONTROL_PLANES if nodes[name]["spec"]["taints"]]
+        specs = map(coordinator.publisher.spec, CONTROL_PLANES)
+        assert tainted == [spec.node.name for spec in specs if not spec.cluster.control_plane_workloads]
+        return tainted
+
+    assert await run("label", LabelArguments("cp-2", NodeChange(untaint=ROLE_KEYS[:1]))) == ["cp-1", "cp-3"]
+    for workloads, tainted, label in ((True, [], None), (False, [*CONTROL_PLANES], "")):
+        wanted = ConfigureArguments(fields={"control_plane_workloads": workloads}, gate=QUICK_GATE)
+        assert await run("configure", wanted) == tainted
+        assert nodes["cp-1"]["metadata"]["labels"][NO_BALANCERS] == label

@@ -47,6 +47,48 @@ def test_control_plane_labels_and_taints_by_version(
     ) == annotated
 
 
+def marked(*keys: str) -> dict[str, Any]:
+    """Return a node that is labelled as a control-plane node, and has these taints."""
+    taints = [{"key": key, "effect": "NoSchedule"} for key in keys]
+    return {"metadata": {"labels": {CONTROL_PLANE: ""}}, "spec": {"taints": taints}}
+
+
+@pytest.mark.parametrize("registering", [True, False])
+def test_removed_taint_and_label_stay_removed(registering: bool) -> None:
+    assert node_patch(marked(), node("control-plane"), Cluster("v1.36.2"), registering=registering) == {}
+
+
+def test_declared_taint_is_set_only_while_registering() -> None:
+    own = node("control-plane", taints=(Taint("own", "NoSchedule"),))
+    assert node_patch(marked(), own, Cluster("v1.36.2"), registering=False) == {}
+    assert node_patch(marked(), own, Cluster("v1.36.2")) == {"spec": marked("own")["spec"]}
+
+
+@pytest.mark.parametrize(
+    ("version", "before", "after"),
+    [
+        ("v1.25.1", (MASTER, CONTROL_PLANE), (CONTROL_PLANE,)),
+        ("v1.25.1", (MASTER,), (CONTROL_PLANE,)),
+        ("v1.23.1", (MASTER, CONTROL_PLANE), (MASTER,)),
+        ("v1.24.1", (MASTER,), (MASTER,)),
+        ("v1.24.1", (), ()),
+    ],
+)
+def test_another_version_only_renames_the_taint(version: str, before: tuple[str, ...], after: tuple[str, ...]) -> None:
+    current = marked(*before)
+    patch = node_patch(current, node("control-plane"), Cluster(version), registering=False)
+    assert (current | patch)["spec"] == marked(*after)["spec"]
+
+
+def test_control_plane_that_runs_workloads_loses_a_restored_taint_but_keeps_the_operators() -> None:
+    cluster, plain = Cluster("v1.36.2", control_plane_workloads=True), node("control-plane")
+    assert node_patch({"metadata": {}}, plain, cluster) == {"metadata": marked()["metadata"]}
+    assert node_patch(marked(CONTROL_PLANE, "other"), plain, cluster) == {"spec": marked("other")["spec"]}
+    assert node_patch(marked(CONTROL_PLANE), plain, cluster, registering=False) == {}
+    declared = node("control-plane", taints=(Taint(CONTROL_PLANE, "NoSchedule"),))
+    assert node_patch(marked(CONTROL_PLANE), declared, cluster) == {}
+
+
 def test_plain_worker_needs_no_patch() -> None:
     assert node_patch({"metadata": {"name": "w1", "resourceVersion": "5"}}, node("worker"), Cluster("v1.36.2")) == {}
 
