@@ -6,7 +6,7 @@ HEAD = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
 
 SHAPES = [
     ("podSubnet: []", "c.yaml:3:1: podSubnet: unknown key; did you mean podSubnets?"),
-    ("kubernetesVersion: 1.36", "c.yaml:3:20: kubernetesVersion: expected a string, found the number 1.36"),
+    ("kubernetesVersion: 2.36", "c.yaml:3:20: kubernetesVersion: expected a string, found the number 2.36"),
     (
         "encryptionAtRest: sometimes",
         'c.yaml:3:19: encryptionAtRest: expected true or false, found the string "som',

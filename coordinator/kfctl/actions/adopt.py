@@ -14,6 +14,7 @@ from kubefort.config import kubectl_yaml, loader
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.kubeadm.upgrades import newest_patch
 from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, HostEntry
 from kubefort.model.document import Object
 from kubefort.model.fleet import BRIEF_HOSTS
@@ -118,6 +119,8 @@ def _settings(text: str, own: Path | None) -> ClusterFile:
     if found is None or (errors and own is None):
         raise InvalidInput("\n".join(errors), EDIT)
     file = loader.load(own)[0] if own else found
+    if file.kubernetes_version and newest_patch(file.kubernetes_version, [found.kubernetes_version]):
+        file = msgspec.structs.replace(file, kubernetes_version=found.kubernetes_version)
     fixed = [each for each in msgspec.structs.fields(file) if each.name not in MAY_DIFFER]
     if other := [each.encode_name for each in fixed if getattr(file, each.name) != getattr(found, each.name)]:
         hint = f"{EDIT}; change other settings with `kfctl apply` after the adoption"

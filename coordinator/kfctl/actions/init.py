@@ -33,6 +33,7 @@ from kfctl.actions.init_config import InitOptions, differences, requested_cluste
 from kfctl.actions.join import needs_plugin
 from kfctl.api import credentials
 from kfctl.api.client import Client
+from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, kubectl, this_host
@@ -250,7 +251,7 @@ def _next_steps() -> str:
     )
 
 
-async def dry_init(options: InitOptions, output: Output) -> None:
+async def dry_init(options: InitOptions, output: Output, sources: Sources | None = None) -> None:
     """Validate the input and print the steps. If the coordinator is already set up, include the phases it plans."""
     report = reporter(output)
     file, host = read_input(options, report.note)
@@ -258,6 +259,7 @@ async def dry_init(options: InitOptions, output: Output) -> None:
     known = [read_manifest(directory).kubernetes_version for directory in options.bundles]
     running = options.operator_config.is_file()
     phases: list[str] = []
+    stored: list[str] = []
     if running:
         async with Client(credentials.load(options.operator_config)) as client:
             overview = await client.overview(NO_HOSTS)
@@ -268,15 +270,12 @@ async def dry_init(options: InitOptions, output: Output) -> None:
                 )
                 return
             stored = [bundle.kubernetes_version for bundle in await client.bundles()]
-            known += stored
-            missing = version_to_download(options, file, known)
-            cluster, _ = requested_cluster(options, file, [missing] if missing else known)
-            request = arguments(options, file, cluster, host)
-            if cluster.kubernetes_version in stored:  # the coordinator rejects a dry run without the bundle
-                planned = await client.start("bootstrap", request, dry_run=True)
-                phases = [phase.title for phase in planned.phases]
-    missing = version_to_download(options, file, known)
-    cluster, warnings = requested_cluster(options, file, [missing] if missing else known)
+    missing = _missing_version(options, file, known + stored, sources, report)
+    cluster, warnings = requested_cluster(options, file, [missing] if missing else known + stored)
+    if cluster.kubernetes_version in stored:  # the coordinator rejects a dry run without the bundle
+        async with Client(credentials.load(options.operator_config)) as client:
+            planned = await client.start("bootstrap", arguments(options, file, cluster, host), dry_run=True)
+        phases = [phase.title for phase in planned.phases]
     if missing:
         bundles.require_download_allowed(cluster)
     steps = [f"download Kubernetes {missing}"] if missing else []
@@ -299,16 +298,24 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     report = reporter(output)
     file, host = read_input(options, lambda _: None)  # `init` prints the warnings
     stored = [path.parent.name for path in (paths.COORDINATOR / "bundles").glob(f"v*/{MANIFEST}")]
-    version = version_to_download(options, file, stored)
+    version = _missing_version(options, file, stored, sources, report)
     if not version:
         return options
     cluster, _ = requested_cluster(options, file, [version])
     node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)
     if not is_member:
         asyncio.run(_check_host(cluster, node, options.ignored))
-    if cluster.proxy:
-        bundles.use_proxy(cluster.proxy, config_directory(options))
     return dataclasses.replace(options, bundles=(bundles.download(cluster, sources, report),))
+
+
+def _missing_version(
+    options: InitOptions, file: ClusterFile, stored: list[str], sources: Sources | None, report: Reporter
+) -> str:
+    """Return the full version to download, or "". Requests use the proxy in cluster.yaml from here on."""
+    wanted = version_to_download(options, file, stored)
+    if wanted and file.proxy:
+        bundles.use_proxy(file.proxy, config_directory(options))
+    return wanted and Patches(None if file.trusted_keys else sources, report.note).resolve(wanted)
 
 
 async def _check_host(cluster: Cluster, node: Node, ignored: tuple[str, ...]) -> None:

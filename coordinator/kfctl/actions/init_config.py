@@ -10,7 +10,7 @@ import msgspec
 from kubefort.config.loader import ClusterFile
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.upgrades import sort_key
+from kubefort.kubeadm.upgrades import newest_patch, sort_key
 from kubefort.model.cluster import Cluster, LoadBalancer, VirtualIP
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.versions import DEFAULT, parse
@@ -49,10 +49,13 @@ class InitOptions:
 
 
 def version_to_download(options: InitOptions, file: ClusterFile, stored: list[str]) -> str:
-    """Return the version to download, or "" if bundles were given or one of the `stored` versions will do."""
+    """Return the full or minor version to download, or "" if bundles were given or one of `stored` will do.
+
+    A stored patch of a minor version will do, so that a second run continues with the version of the first.
+    """
     named = options.kubernetes_version or file.kubernetes_version
-    version = str(parse(named)) if named else "" if stored else DEFAULT
-    return "" if options.bundles or version in stored else version
+    is_stored = newest_patch(named, stored) if named else stored
+    return "" if options.bundles or is_stored else f"v{named.removeprefix('v')}" if named else DEFAULT
 
 
 def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str]) -> tuple[Cluster, list[str]]:
@@ -64,6 +67,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     version = options.kubernetes_version or file.kubernetes_version or (bundles[-1] if bundles else "")
     if version and not version.startswith("v"):
         version = f"v{version}"
+    version = version and (newest_patch(version, bundles) or version)
     if version not in bundles:
         available = ", ".join(bundles) or "none"
         message = (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -11,23 +11,26 @@ import msgspec
 from click.core import ParameterSource
 from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades as rules
-from kubefort.model.cluster import Cluster
 from kubefort.model.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.operation import (
     ComponentUpgradeArguments,
     OperationState,
+    PhaseState,
     UpgradableComponent,
     UpgradeArguments,
 )
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.versions import Version, parse
-from kubefort.system import paths
 from msgspec.structs import replace
 
 from kfctl.actions.bundles import add as add_bundle
+from kfctl.actions.bundles import require_download_allowed
 from kfctl.actions.operation import follow_queue
+from kfctl.actions.upgrade_target import Target, choose, newer_releases
 from kfctl.api.client import Client, connect
+from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output
+from kfctl.cli.source_options import Sources
 from kfctl.output.formatting import clock, columns, duration, echo_json, elapsed
 from kfctl.output.progress import reporter
 
@@ -59,11 +62,6 @@ def newest(overview: Overview) -> OperationState:
     return operation
 
 
-def normalize_version(version: str) -> str:
-    """Return the version with its "v" prefix, for example v1.36.2 for 1.36.2. Raises InvalidInput."""
-    return str(parse(version))
-
-
 def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
     """Return (version, blocker) for each bundle newer than the cluster. The blocker is "" if the upgrade is allowed."""
     newer = sorted((parse(each) for each in bundles), key=rules.sort_key)
@@ -81,39 +79,79 @@ async def _start(
     return (await client.start("upgrade", request, dry_run),)
 
 
+async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
+    """Print the newer bundles and releases. Return whether there is such a bundle."""
+    async with connect(config) as client:
+        cluster = (await client.overview(NO_HOSTS)).cluster
+        bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
+    if cluster is None:
+        raise Refused("no cluster exists yet", "run `kfctl init` to create one")
+    current = cluster.kubernetes_version
+    choices, releases = targets(parse(current), bundles), newer_releases(current, Patches(sources, _note))
+    if output == "json":
+        rows = [{"version": version, "blocker": why} for version, why in choices]
+        echo_json({"current": current, "targets": rows, "newerReleases": releases})
+        return bool(choices)
+    click.echo(f"The cluster is at {current}.")
+    click.echo("\nBundles on the coordinator:" if choices else "\nThe coordinator has no bundle of a newer version.")
+    for choice, why in choices:
+        click.echo(f"  {choice}: " + (why or f"kfctl upgrade plan {choice}"))
+    click.echo("\nNewer releases:" if releases else "\nNo newer release is known.")
+    for release in releases:
+        kind = "newest patch" if parse(release).minor == parse(current).minor else "next minor version"
+        click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
+    if {*releases} - {*bundles}:
+        click.echo("As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle.")
+    return bool(choices)
+
+
+def _note(text: str) -> None:
+    click.echo(text, err=True)
+
+
 async def show_plan(
-    config: Path, version: str, options: UpgradeArguments, output: Output, *, multi_minor: bool = False
+    config: Path,
+    wanted: str,
+    options: UpgradeArguments,
+    sources: Sources,
+    output: Output,
+    directories: tuple[Path, ...] = (),
+    *,
+    multi_minor: bool = False,
 ) -> bool:
     """Print the upgrade plan and return whether there is work to do. With several minors, list the first's steps."""
     async with connect(config) as client:
+        target = await choose(client, wanted, sources, _note, directories, multi_minor=multi_minor)
         overview = await client.overview(BRIEF_HOSTS)
-        bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
-        if overview.cluster is None:
-            raise Refused("no cluster exists yet", "run `kfctl init` to create one")
-        current = overview.cluster.kubernetes_version
-        choices = targets(parse(current), bundles)
-        if not version:
-            if output == "json":
-                echo_json({"current": current, "targets": [{"version": v, "blocker": o} for v, o in choices]})
-                return bool(choices)
-            click.echo(f"The cluster is at {current}.")
-            for choice, why in choices:
-                click.echo(f"  {choice}: " + (why or f"kfctl upgrade plan {choice}"))
-            if not choices:
-                click.echo("No bundle of a newer version is available. Add one with `kfctl bundle add DIR`,")
-                click.echo("or let `kfctl upgrade apply VERSION` download it.")
-            return bool(choices)
-        if {normalize_version(version)} == {current, *(host.kubernetes_version for host in members(overview))}:
+        current = target.cluster.kubernetes_version
+        if {target.version} == {current, *(host.kubernetes_version for host in members(overview))}:
             if output == "json":
                 echo_json({"hosts": [], "phases": [], "warnings": []})
             else:
                 click.echo(f"The cluster is already at {current}. Nothing to do.")
             return False
-        request = replace(options, version=normalize_version(version))
+        request = replace(options, version=target.version)
+        if target.downloads:
+            print_plan(overview, request, _download_plan(target), output, multi_minor=multi_minor)
+            return True
         operation, *later = await _start(client, request, multi_minor=multi_minor, dry_run=True)
         overview = await _with_all_phases(client, overview)
-    print_plan(overview, request, operation, output, later)
+    print_plan(overview, request, operation, output, later, multi_minor=bool(later))
     return True
+
+
+def _download_plan(target: Target) -> OperationState:
+    """Return the steps and warnings that are known without the bundles, which the coordinator needs for a dry run."""
+    require_download_allowed(replace(target.cluster, kubernetes_version=target.downloads[0]))
+    steps = [PhaseState("download", f"Download Kubernetes {each}") for each in target.downloads]
+    unchecked = (
+        "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
+        f"`kfctl bundle create {target.downloads[0]}` and `kfctl bundle add`"
+    )
+    title = f"Upgrade to {target.version}"
+    return OperationState(
+        "", "upgrade", title, "queued", phases=(*steps, PhaseState("upgrade", title)), warnings=(unchecked,)
+    )
 
 
 def print_plan(
@@ -122,6 +160,8 @@ def print_plan(
     operation: OperationState,
     output: Output,
     later: Sequence[OperationState] = (),
+    *,
+    multi_minor: bool = False,
 ) -> None:
     """Print the result of a dry run. `later` holds the upgrades that would be queued after `operation`."""
     took, warnings = durations(overview), operation.warnings
@@ -151,7 +191,7 @@ def print_plan(
         click.echo(f"\nWarning: {warning}.")
     total = sum(took.get(phase.name, 0.0) for phase in operation.phases)
     click.echo(f"\nEstimated duration: {duration(total)}." if took else "")
-    target = f"{request.version} --multi-minor" if later else request.version
+    target = f"{request.version} --multi-minor" if multi_minor else request.version
     command = "rollback" if request.rollback else f"apply {target}"
     click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
     if flags := _given_flags():
@@ -189,20 +229,6 @@ def durations(overview: Overview) -> dict[str, float]:
     return {phase.name: phase.ended - phase.started for phase in done}
 
 
-async def needing_download(config: Path, version: str) -> tuple[Cluster, str] | None:
-    """Return the cluster at `version` and its current version, if this host should download the upgrade's bundle."""
-    if os.geteuid() != 0 or not paths.COORDINATOR.is_dir():
-        return None
-    async with connect(config) as client:
-        cluster, stored = (await client.overview(NO_HOSTS)).cluster, await client.bundles()
-    version = normalize_version(version)
-    if cluster is None or any(each.kubernetes_version == version for each in stored):
-        return None
-    if rules.blocker(parse(cluster.kubernetes_version), parse(version)):
-        return None
-    return replace(cluster, kubernetes_version=version), cluster.kubernetes_version
-
-
 async def apply(
     config: Path,
     version: str,
@@ -217,9 +243,8 @@ async def apply(
     async with connect(config) as client:
         for directory in directories:
             await add_bundle(client, directory)
-        await _start_and_follow(
-            client, replace(options, version=normalize_version(version)), timeout, output, multi_minor=multi_minor
-        )
+        version = (await choose(client, version, None, _note)).version
+        await _start_and_follow(client, replace(options, version=version), timeout, output, multi_minor=multi_minor)
 
 
 async def of_component(
@@ -229,7 +254,11 @@ async def of_component(
     async with connect(config) as client:
         for directory in directories:
             await add_bundle(client, directory)
-        rollout = replace(options, version=version if component == "containerd" else normalize_version(version))
+        if component != "containerd" or re.fullmatch(r"v1\.\d+", version):  # otherwise it can be a package's version
+            version = Patches(None, _note).resolve(
+                version, [each.kubernetes_version for each in await client.bundles()]
+            )
+        rollout = replace(options, version=version)
     return ComponentUpgradeArguments(**msgspec.structs.asdict(rollout), component=component)
 
 

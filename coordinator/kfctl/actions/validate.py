@@ -8,8 +8,11 @@ from pathlib import Path
 from kubefort.config import addon_files, host_files, loader, strict_yaml
 from kubefort.config.flag_check import name_problems
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.upgrades import newest_patch
 from kubefort.model.bundle import BundleArtifact, read_bundle
+from kubefort.model.versions import pinned
 from kubefort.system import untrusted_files
+from msgspec.structs import replace
 
 
 async def validate(path: Path, bundle: Path | None) -> list[str]:
@@ -18,13 +21,13 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
     file, warnings = loader.parse(content, str(path))
     host_files.read(file, path.parent)
     addon_files.read(file, path.parent)
-    cluster, binaries = file.cluster(), dict[str, BundleArtifact]()
+    version, binaries = pinned(file.kubernetes_version), dict[str, BundleArtifact]()
     if bundle is not None:
         manifest = read_bundle(bundle, file.trusted_keys).manifest
-        cluster = file.cluster(manifest.kubernetes_version)
-        if cluster.kubernetes_version != manifest.kubernetes_version:
+        version = manifest.kubernetes_version
+        if not newest_patch(file.kubernetes_version or version, [version]):
             raise InvalidInput(
-                f"{bundle} is a bundle for {manifest.kubernetes_version} (expected {cluster.kubernetes_version})",
+                f"{bundle} is a bundle for {version} (expected {file.kubernetes_version})",
                 f"pass the bundle for the version in {path}",
             )
         binaries = {each.name: each for each in manifest.artifacts if each.kind == "binary"}
@@ -38,7 +41,7 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
                 return _verified_copy(bundle, binaries[name], Path(private))
             return bundle.absolute() / binaries[name].file
 
-        problems = await name_problems(cluster, executable, strict=True)
+        problems = await name_problems(replace(file.cluster(), kubernetes_version=version), executable, strict=True)
     for problem in problems:
         (errors if problem.severity == "error" else warnings).append(loader.with_position(source, problem, str(path)))
     if errors:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -181,7 +182,7 @@ def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
 @click.option("--containerd", default="", metavar="VERSION", help="containerd release to include, or none.")
 @click.option("--runc", default="", metavar="VERSION", help="runc release to include with containerd.")
 @click.option("--cni-plugins", default="", metavar="VERSION", help="CNI plugins release to include, or none.")
-@click.option("--helm", default="", metavar="VERSION", help="Helm 3 release to include, or none.")
+@click.option("--helm", default="", metavar="VERSION", help="Helm 3 or 4 release to include, or none.")
 @source_options
 @mutating()
 @output_option
@@ -203,9 +204,9 @@ def create(
 ) -> None:
     """Download a Kubernetes version into a new bundle.
 
-    Run this command on a machine with internet access. VERSION has the form v1.36.2, and defaults to the version of
-    --base or --config. Every download is verified against its published checksum. If the download is interrupted, run
-    the command again to resume it.
+    Run this command on a machine with internet access. VERSION is a release such as v1.36.7, or a minor version such as
+    v1.36 for its newest patch. It defaults to the version of --base or --config. Every download is verified against its
+    published checksum. If the download is interrupted, run the command again to resume it.
 
     The bundle also gets containerd, runc, the CNI plugins and Helm, in releases that suit VERSION. Registry credentials
     are read from the files and credential helpers of `docker login` and `skopeo login`.
@@ -213,20 +214,21 @@ def create(
     \b
     Examples:
       # Create a bundle
-      kfctl bundle create v1.36.2 --output-dir /root/bundle
+      kfctl bundle create v1.36 --output-dir /root/bundle
       # Include the charts and images of the add-ons
-      kfctl bundle create v1.36.2 --config cluster.yaml
+      kfctl bundle create v1.36.7 --config cluster.yaml
       # Add those of new add-ons to the bundle that a cluster runs
       kfctl bundle create --config cluster.yaml --base /root/bundle --output-dir /root/bundle-2
       # Include the image for the haproxy load balancer
-      kfctl bundle create v1.36.2 --image docker.io/library/haproxy:3.2-alpine
+      kfctl bundle create v1.36.7 --image docker.io/library/haproxy:3.2-alpine
       # Create a bundle for ARM hosts that have their own containerd
-      kfctl bundle create v1.36.2 --architecture arm64 --containerd none
+      kfctl bundle create v1.36.7 --architecture arm64 --containerd none
     """
     from kubefort.model.bundle import read_manifest
 
     from kfctl.bundle.addons import Config
     from kfctl.bundle.create import Contents, create, own_architecture
+    from kfctl.bundle.patches import Patches
     from kfctl.bundle.registry import Reference
     from kfctl.output.formatting import print_result
 
@@ -236,6 +238,8 @@ def create(
     version = version or (config.cluster.kubernetes_version if config else "")
     if not version:
         raise click.UsageError("pass VERSION, --base, or --config with a kubernetesVersion")
+    note = functools.partial(click.echo, err=True)
+    version = Patches(sources, note).resolve(version, [existing.kubernetes_version] if existing else [])
     architecture = architecture or (existing.architecture if existing else own_architecture())
     directory = output_dir or Path(f"bundle-{version}")
     contents = Contents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config)
@@ -249,7 +253,7 @@ def create(
         text = f"would download {names} into {directory}, from:"
         print_result(output, "\n  ".join((text, *origins)), "dry-run", directory=str(directory), sources=origins)
         return
-    manifest = create(contents, directory, sources, lambda line: click.echo(line, err=True))
+    manifest = create(contents, directory, sources, note)
     text = f"created bundle {manifest.kubernetes_version} in {directory} ({len(manifest.artifacts)} files)"
     fields = {
         "directory": str(directory),

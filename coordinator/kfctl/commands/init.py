@@ -44,8 +44,9 @@ from kfctl.cli.source_options import Sources, source_options
 )
 @click.option(
     "--kubernetes-version",
-    metavar="vX.Y.Z",
-    help="Kubernetes version to install. Defaults to that of the newest bundle, or else the newest tested version.",
+    metavar="vX.Y[.Z]",
+    help="Kubernetes version to install. A minor version means its newest patch. Defaults to the version of the "
+    "newest bundle, or else the newest tested minor version.",
 )
 @click.option(
     "--bundle",
@@ -127,4 +128,4 @@ def command(
         control_plane_workloads=control_plane_workloads,
         ignored=ignored,
     )
-    run(dry_init(options, output) if dry_run else init(with_bundle(options, sources, output), timeout, output))
+    run(dry_init(options, output, sources) if dry_run else init(with_bundle(options, sources, output), timeout, output))

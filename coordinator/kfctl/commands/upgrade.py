@@ -69,7 +69,7 @@ def multi_minor_option(function: F) -> F:
     return click.option(
         "--multi-minor",
         is_flag=True,
-        help="Allow an upgrade across several minor versions, one minor version at a time. Each one needs a bundle.",
+        help="Allow an upgrade across several minor versions, one minor version at a time.",
     )(function)
 
 
@@ -86,30 +86,42 @@ def command() -> None:
 @multi_minor_option
 @ignore_option
 @upgrade_options
+@source_options
 @output_option
 @click.pass_context
 def plan(
-    context: click.Context, version: str | None, multi_minor: bool, options: UpgradeArguments, output: Output
+    context: click.Context,
+    version: str | None,
+    multi_minor: bool,
+    options: UpgradeArguments,
+    sources: Sources,
+    output: Output,
 ) -> None:
     """Show the available upgrades, or the steps of one.
 
-    Without VERSION, the command lists the versions that the cluster can be upgraded to. With VERSION, it shows the
-    steps in order and warns about removed APIs, unsupported flags and failed preflight checks. It never changes
-    anything.
+    Without VERSION, the command lists the newer bundles, the newest patch release and the next minor version. With
+    VERSION, it shows the steps in order and warns about removed APIs, unsupported flags and failed preflight checks. It
+    never changes anything.
 
-    The exit code is 0 if there is nothing to upgrade, 3 if there is, and 1 if the upgrade is not possible.
+    The exit code is 0 if there is nothing to upgrade, 3 if there is, and 1 if the upgrade is not possible. Without
+    VERSION, only a bundle on the coordinator counts.
 
     \b
     Examples:
       # List the available versions
       kfctl upgrade plan
       # Show the steps of an upgrade
-      kfctl upgrade plan v1.36.2
+      kfctl upgrade plan v1.36
     """
-    from kfctl.actions.upgrade import show_plan
+    from kfctl.actions.upgrade import show_choices, show_plan
     from kfctl.cli.exit_codes import CHANGES
 
-    if run(show_plan(config_of(context), version or "", options, output, multi_minor=multi_minor)):
+    config = config_of(context)
+    if run(
+        show_plan(config, version, options, sources, output, multi_minor=multi_minor)
+        if version
+        else show_choices(config, sources, output)
+    ):
         context.exit(CHANGES)
 
 
@@ -137,6 +149,9 @@ def apply(
 ) -> None:
     """Upgrade the cluster to a Kubernetes version.
 
+    VERSION is a release such as v1.36.7, or a minor version such as v1.36 for its newest patch. With --bundle, or
+    without internet access, that is the patch of the newest bundle.
+
     If the coordinator has no bundle for VERSION, pass --bundle, or run the command as root on the coordinator's host,
     which downloads the bundle.
 
@@ -154,21 +169,24 @@ def apply(
     \b
     Examples:
       # Upgrade two workers at a time
-      kfctl upgrade apply v1.36.2 --bundle /root/bundle --max-unavailable 2
+      kfctl upgrade apply v1.36.7 --bundle /root/bundle --max-unavailable 2
       # Upgrade w1 first, and wait an hour before the other workers
-      kfctl upgrade apply v1.36.2 --canary w1 --soak 1h
+      kfctl upgrade apply v1.36 --canary w1 --soak 1h
     """
-    from kfctl.actions.bundles import download
-    from kfctl.actions.upgrade import apply, needing_download, show_plan
+    from kfctl.actions.upgrade import apply, show_plan
+    from kfctl.actions.upgrade_target import choose, download
+    from kfctl.api.client import call
     from kfctl.output.progress import reporter
 
     config = config_of(context)
     if dry_run:
-        run(show_plan(config, version, options, output, multi_minor=multi_minor))
+        run(show_plan(config, version, options, sources, output, bundles, multi_minor=multi_minor))
         return
-    if not bundles and (needed := run(needing_download(config, version))):
-        cluster, current = needed
-        bundles = (download(cluster, sources, reporter(output), current),)
+    if not bundles:
+        report = reporter(output)
+        target = call(config, lambda client: choose(client, version, sources, report.note, multi_minor=multi_minor))
+        download(config, target, sources, report)
+        version = target.version
     run(apply(config, version, options, bundles, timeout, output, multi_minor=multi_minor))
 
 
@@ -205,12 +223,12 @@ def component(
 
     \b
     Examples:
-      # Upgrade etcd to the version in the v1.36.2 bundle
-      kfctl upgrade component etcd v1.36.2 --bundle /root/bundle
+      # Upgrade etcd to the version in the v1.36.7 bundle
+      kfctl upgrade component etcd v1.36.7 --bundle /root/bundle
       # Upgrade the containerd package
       kfctl upgrade component containerd 1.7.27-1
-      # Upgrade containerd and runc to the versions in the v1.36.3 bundle
-      kfctl upgrade component containerd v1.36.3 --bundle /root/bundle
+      # Upgrade containerd and runc to the versions in the v1.36.7 bundle
+      kfctl upgrade component containerd v1.36.7 --bundle /root/bundle
     """
     from kfctl.actions.operation import perform
     from kfctl.actions.upgrade import of_component

@@ -142,6 +142,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         cluster=record.cluster if record else None,
         operations=tuple(operations),
         previous_version=record.upgrade.old if record and record.upgrade else "",
+        upgrading_to=record.upgrade.new if record and record.upgrade and not record.upgrade.done else "",
         snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),
         backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
         unconfirmed=coordinator.records.is_unconfirmed(),

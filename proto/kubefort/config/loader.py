@@ -5,6 +5,7 @@ The semantic checks are in kubefort.config.validation, which the coordinator als
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal
@@ -16,6 +17,7 @@ from kubefort.config.validation import Problem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
+from kubefort.model.versions import minor_only, pinned
 
 __all__ = [
     "ClusterFile",
@@ -74,6 +76,7 @@ def problems(
     their current values and the file need not list every host. Raises InvalidInput if the content is not valid YAML.
     """
     source = strict_yaml.parse(content, name)
+    stand_in = _read_minor_version(source, current)
     found = kubeadm_forms.normalize(source) or schema_check.problems(source.data, ClusterFile)
     file: ClusterFile | None = None
     if not found:
@@ -85,11 +88,29 @@ def problems(
         own_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
         if own_encryption and isinstance(source.data, dict) and "encryptionAtRest" not in source.data:
             file = msgspec.structs.replace(file, encryption_at_rest=False)
-        found = validate(_overlay(current, file, source.data) if current else file.cluster("v1.36.0"), file.hosts)
+        checked = msgspec.structs.replace(file, kubernetes_version=stand_in or file.kubernetes_version)
+        found = validate(_overlay(current, checked, source.data) if current else checked.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
     errors = [with_position(source, p, name) for p in found if p.severity == "error"]
     warnings = [with_position(source, p, name) for p in found if p.severity == "warning"]
     return file, errors, warnings
+
+
+def _read_minor_version(source: strict_yaml.Source, current: Cluster | None) -> str:
+    """If kubernetesVersion has no patch, rewrite it, and return a full version to validate the settings with.
+
+    A cluster that runs any patch of that minor version matches the file, so that the same file never starts a second
+    upgrade. Otherwise the value gets the form v1.36, and the caller chooses the patch.
+    """
+    key = "kubernetesVersion"
+    if not isinstance(source.data, dict) or not isinstance(given := source.data.get(key), (str, float)):
+        return ""
+    with contextlib.suppress(InvalidInput):  # `validate` reports it
+        if minor := minor_only(given if isinstance(given, str) else source.texts[key]):  # as a number, 1.30 is 1.3
+            runs = current.kubernetes_version if current else ""
+            version = source.data[key] = runs if runs.startswith(f"v1.{minor}.") else f"v1.{minor}"
+            return pinned(version)
+    return ""
 
 
 def _overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from math import ceil
 
 from kubefort.errors import InvalidInput
-from kubefort.model.versions import NEWEST, Version, rules
+from kubefort.model.versions import NEWEST, Version, minor_only, parse, rules
 
 
 def sort_key(version: Version) -> tuple[int, int, bool, tuple[tuple[bool, int | str], ...]]:
@@ -15,6 +15,17 @@ def sort_key(version: Version) -> tuple[int, int, bool, tuple[tuple[bool, int | 
     parts = version.suffix.lstrip("-+").replace("+", ".").split(".") if version.suffix else []
     key = tuple((False, int(part)) if part.isdecimal() else (True, part) for part in parts)
     return version.minor, version.patch, not version.suffix.startswith("-"), key
+
+
+def newest_patch(wanted: str, versions: Iterable[str]) -> str:
+    """Return the newest of `versions` that `wanted` stands for, or "". Raises InvalidInput.
+
+    `wanted` is a full version, or a minor version such as v1.36. A release is preferred to a pre-release.
+    """
+    minor = minor_only(wanted)
+    exact = parse(wanted) if minor is None else None
+    found = (each for each in map(parse, versions) if each == exact or each.minor == minor)
+    return str(max(found, key=lambda each: (not each.suffix.startswith("-"), sort_key(each)), default=""))
 
 
 def blocker(current: Version, target: Version, kubelets: Iterable[tuple[str, Version]] = ()) -> str:

@@ -286,7 +286,7 @@ class Cluster(Document, frozen=True):
     """
 
     kubernetes_version: Annotated[str, Setting(public=True, hint="run `kfctl upgrade apply {}` instead")]
-    """Kubernetes version, such as `v1.36.2`. If empty, the version of the newest bundle."""
+    """Kubernetes version, such as `v1.36.7`, or `v1.36` for its newest patch. If empty, that of the newest bundle."""
     name: Annotated[str, Setting(public=True)] = "kubernetes"
     """Cluster name in kubeconfigs."""
     domain: Annotated[str, Setting(public=True)] = "cluster.local"

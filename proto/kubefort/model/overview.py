@@ -179,6 +179,7 @@ class Overview(Document, frozen=True):
         groups: What is wrong with which hosts, in the whole fleet.
         other_hosts: The control-plane hosts and the first hosts of each group, unless they are in `hosts`.
         previous_version: The version that `kfctl upgrade rollback` would restore.
+        upgrading_to: The target of an upgrade that has started and not finished, otherwise "".
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
         address: The address of the coordinator that responded.
         fleet_cas: The fleet CA, followed by its successor during a rotation.
@@ -208,6 +209,7 @@ class Overview(Document, frozen=True):
     groups: tuple[HostGroup, ...] = ()
     other_hosts: tuple[HostOverview, ...] = ()
     unconfirmed: bool = False
+    upgrading_to: str = ""
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

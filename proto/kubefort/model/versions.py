@@ -14,8 +14,29 @@ from kubefort.errors import InvalidInput
 
 OLDEST = 20
 NEWEST = 37
-DEFAULT = "v1.36.2"
-"""The version that `kfctl init` downloads: the newest on which a whole cluster was tested."""
+DEFAULT = "v1.36"
+"""The minor version that `kfctl init` downloads: the newest on which a whole cluster was tested."""
+PATCHES = {
+    20: 15,
+    21: 14,
+    22: 17,
+    23: 17,
+    24: 17,
+    25: 16,
+    26: 15,
+    27: 16,
+    28: 15,
+    29: 14,
+    30: 14,
+    31: 14,
+    32: 13,
+    33: 13,
+    34: 12,
+    35: 11,
+    36: 7,
+    37: 4,
+}
+"""Minor version → its newest known patch, for use offline (kubernetes.io/releases, 2026-12-28)."""
 
 _VERSION = re.compile(r"v?(?P<major>\d+)\.(?P<minor>\d+)\.(?P<patch>\d+)(?P<suffix>[-+][0-9A-Za-z.+-]+)?")
 
@@ -33,14 +54,26 @@ class Version:
 
 
 def parse(text: str) -> Version:
-    """Parse a version such as v1.36.2 or v1.37.0-rc.1. Raises InvalidInput."""
+    """Parse a version such as v1.36.7 or v1.37.0-rc.1. Raises InvalidInput."""
     found = _VERSION.fullmatch(text)
     if found is None or found["major"] != "1":
-        raise InvalidInput(f"{text!r} is not a Kubernetes version", "use a version such as v1.36.2")
+        raise InvalidInput(f"{text!r} is not a Kubernetes version", "use a version such as v1.36.7")
     version = Version(int(found["minor"]), int(found["patch"]), found["suffix"] or "")
     if version.minor < OLDEST:
         raise InvalidInput(f"Kubernetes {text} is older than v1.{OLDEST}", f"use v1.{OLDEST}.0 or newer")
     return version
+
+
+def minor_only(text: str) -> int | None:
+    """Return 36 for v1.36 or 1.36, and None for any other form. Raises InvalidInput if the version is too old."""
+    found = re.fullmatch(r"v?1\.([1-9][0-9]{0,2})", text)
+    return parse(f"v1.{found[1]}.0").minor if found else None
+
+
+def pinned(text: str) -> str:
+    """Return the newest known patch of a minor version, or its first if none is known. Return other text as it is."""
+    minor = minor_only(text)
+    return text if minor is None else f"v1.{minor}.{PATCHES.get(minor, 0)}"
 
 
 @dataclass(frozen=True)
@@ -82,7 +115,7 @@ class Rules:
     """kubelet supports failCgroupV1, which must be false on a host with cgroup v1."""
 
     # the releases that `kfctl bundle create` downloads (containerd's RELEASES.md; 1.7 is the last with CRI v1alpha2)
-    containerd: str = "1.7.28"
+    containerd: str = "1.7.34"
     runc: str = "1.4.3"
     cni_plugins: str = "1.9.1"
     helm: str = "3.8.2"
@@ -180,7 +213,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "cluster_admins_binding": True,
         },
     ),
-    ((30, 0), {"containerd": "2.0.9"}),
+    ((30, 0), {"containerd": "2.0.14"}),
     (
         (31, 0),
         {
@@ -193,7 +226,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
         },
     ),
     ((32, 0), {"scheduler_liveness_path": "/livez", "scheduler_readiness_path": "/readyz"}),  # kubernetes#126945
-    ((33, 0), {"containerd": "2.3.5"}),
+    ((33, 0), {"containerd": "2.3.7", "runc": "1.5.2"}),
     (
         (34, 0),
         {

@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
+from kubefort.model.versions import DEFAULT
 
 from tests.lab import Lab, bundle, debian
 from tests.lab.artifacts import CURRENT
@@ -100,7 +101,8 @@ def test_nothing_is_downloaded_too_early(operator: Operator, source: Mirror) -> 
     host.write("/etc/kubernetes/manifests/other.yaml", "")
     code, output = host.run_coded(*source.kfctl("init"), check=False)
     host.run("rm", "-r", "/etc/kubernetes")
-    assert (code, "[DirAvailable" in output, source.proxy.requests) == (1, True, []), output
+    assert (code, "[DirAvailable" in output) == (1, True), output
+    assert {urlsplit(each.path).path for each in source.proxy.requests} == {f"/release/stable-{DEFAULT[1:]}.txt"}
     code, output = host.run_coded("kfctl", "init", "--binaries-url=http://127.0.0.1:9", check=False)
     assert (code, "--bundle" in output) == (1, True), output
     assert not host.exists(INCOMING)
@@ -109,7 +111,7 @@ def test_nothing_is_downloaded_too_early(operator: Operator, source: Mirror) -> 
 
 def test_interrupted_download_continues_and_leaves_a_working_kubectl(operator: Operator, source: Mirror) -> None:
     host = operator.first
-    init = source.kfctl("init", f"--kubernetes-version={CURRENT}", f"--vip={operator.vip}")
+    init = source.kfctl("init", f"--kubernetes-version={CURRENT.rpartition('.')[0]}", f"--vip={operator.vip}")
     code, output = host.run_coded(*init, check=False)
     assert (code, "403" in output) == (1, True), output
     source.is_broken = False

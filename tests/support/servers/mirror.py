@@ -85,7 +85,8 @@ def kubeadm(references: list[str]) -> bytes:
 
 def releases(version: str, etcd: str, architecture: str, binaries: Mapping[str, bytes]) -> dict[str, bytes]:
     """Return path → content for dl.k8s.io, GitHub and get.helm.sh. A binary defaults to its name and architecture."""
-    table, found = rules(parse(version)), {}
+    table = rules(parse(version))
+    found = {f"/release/stable-1.{table.minor}.txt": version.encode()}
 
     def content(name: str) -> bytes:
         return binaries.get(name, f"{name} {architecture}".encode())

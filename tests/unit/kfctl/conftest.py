@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 from kfctl.api import credentials
+from kfctl.bundle import patches
 from kfctl.main import cli
+from kubefort.errors import Unavailable
 from kubefort.firewall import firewalls
 from kubefort.firewall.rules import Rules
 
@@ -24,6 +26,19 @@ def firewall(monkeypatch: pytest.MonkeyPatch) -> list[Rules]:
 
     monkeypatch.setattr(firewalls, "apply", apply)
     return applied
+
+
+@pytest.fixture(autouse=True)
+def no_internet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the newest releases on the real download site out of the tests."""
+    read = patches._read
+
+    def only_http(url: str) -> bytes:
+        if url.startswith("https://"):
+            raise Unavailable(f"cannot fetch {url}")
+        return read(url)
+
+    monkeypatch.setattr(patches, "_read", only_http)
 
 
 @pytest.fixture

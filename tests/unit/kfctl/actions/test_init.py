@@ -21,7 +21,7 @@ from kubefort.model import document, host_files
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.versions import DEFAULT
+from kubefort.model.versions import DEFAULT, pinned
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
@@ -288,8 +288,8 @@ async def test_dry_run_without_a_bundle_only_names_the_download(
     host: list[str], options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await dry_init(dataclasses.replace(options, bundles=()), "json")
-    (result,) = json_lines(capsys.readouterr().out)
-    assert f"download Kubernetes {DEFAULT}" in str(result["steps"])
+    result = json_lines(capsys.readouterr().out)[-1]
+    assert f"download Kubernetes {pinned(DEFAULT)}" in str(result["steps"])
 
 
 @pytest.mark.parametrize(
@@ -300,6 +300,8 @@ async def test_dry_run_without_a_bundle_only_names_the_download(
         ("", "v1.35.6", ["v1.34.3"], "v1.35.6"),
         ("1.34.3", "v1.35.6", [], "v1.34.3"),
         ("1.34.3", "", ["v1.34.3"], ""),
+        ("1.34", "", ["v1.34.3"], ""),
+        ("", "v1.35", ["v1.34.3"], "v1.35"),
     ],
 )
 def test_version_to_download(options: InitOptions, flag: str, in_file: str, stored: list[str], expected: str) -> None:

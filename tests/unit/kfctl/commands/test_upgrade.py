@@ -121,7 +121,7 @@ def test_apply_dry_run_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> No
     assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
 
 
-@pytest.mark.parametrize("wrong", [("upgrade", "apply", "latest"), ("upgrade", "plan", "1.36")])
+@pytest.mark.parametrize("wrong", [("upgrade", "apply", "latest"), ("upgrade", "plan", "1.36.")])
 def test_invalid_version_is_rejected(kfctl: Kfctl, wrong: tuple[str, ...]) -> None:
     result = kfctl(*wrong)
     assert result.exit_code == 1

@@ -1,0 +1,91 @@
+"""Choose the release that an upgrade goes to, and download the bundles that it needs."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.kubeadm.upgrades import blocker, newest_patch, sort_key
+from kubefort.model.bundle import read_manifest
+from kubefort.model.cluster import Cluster
+from kubefort.model.fleet import NO_HOSTS
+from kubefort.model.versions import PATCHES, parse, pinned
+from kubefort.system import paths
+from msgspec.structs import replace
+
+from kfctl.actions import bundles
+from kfctl.api.client import Client, call
+from kfctl.bundle.patches import Patches
+from kfctl.cli.source_options import Sources
+from kfctl.output.progress import Reporter
+
+
+@dataclass(frozen=True)
+class Target:
+    """A full version, and the versions whose bundles this host should download first, in order."""
+
+    cluster: Cluster
+    version: str
+    downloads: tuple[str, ...] = ()
+
+
+async def choose(
+    client: Client,
+    wanted: str,
+    sources: Sources | None,
+    note: Callable[[str], None],
+    given: Sequence[Path] = (),
+    *,
+    multi_minor: bool = False,
+) -> Target:
+    """Resolve `wanted`, a full or minor version, for the running cluster. Changes nothing.
+
+    The download site is not used if bundles are `given` or must be signed. An unfinished upgrade keeps its patch.
+    """
+    overview, stored = await client.overview(NO_HOSTS), [each.kubernetes_version for each in await client.bundles()]
+    cluster = overview.cluster
+    if cluster is None:
+        raise Refused("no cluster exists yet", "run `kfctl init` to create one")
+    for directory in given:
+        with contextlib.suppress(InvalidInput):  # it is on the coordinator's host, which may be another one
+            stored.append(read_manifest(directory).kubernetes_version)
+    patches = Patches(None if given or cluster.trusted_keys else sources, note)
+    version = newest_patch(wanted, filter(None, [overview.upgrading_to]))
+    version = version or patches.resolve(wanted, [*stored, cluster.kubernetes_version])
+    if given or os.geteuid() != 0 or not paths.COORDINATOR.is_dir():
+        return Target(cluster, version)
+    current = parse(overview.upgrading_to or cluster.kubernetes_version)
+    between = range(current.minor + 1, parse(version).minor) if multi_minor else ()
+    if not between and blocker(current, parse(version)):
+        return Target(cluster, version)
+    path = [*(patches.resolve(f"v1.{minor}", stored) for minor in between), version]
+    return Target(cluster, version, tuple(each for each in path if each not in stored))
+
+
+def download(config: Path, target: Target, sources: Sources, report: Reporter) -> None:
+    """Download and add the bundles that `target` lacks. Call this outside the event loop."""
+    for version in target.downloads:
+        cluster = replace(target.cluster, kubernetes_version=version)
+        directory = bundles.download(cluster, sources, report, target.cluster.kubernetes_version)
+        call(config, functools.partial(bundles.add, directory=directory))
+
+
+def newer_releases(current: str, patches: Patches) -> list[str]:
+    """Return the newest patch of this minor version and of the next, if they are newer than `current`."""
+    found, problem, now = [], "", parse(current)
+    for minor in (now.minor, now.minor + 1):
+        version = pinned(f"v1.{minor}") if minor in PATCHES else ""
+        try:
+            version = patches.published(minor) or version
+        except KubefortError as error:
+            problem = problem or (error.message if version else "")  # the next minor version may not exist yet
+        if version and sort_key(parse(version)) > sort_key(now):
+            found.append(version)
+    if problem:
+        patches.note(f"cannot look up newer releases ({problem}); using those that kfctl knows")
+    return found

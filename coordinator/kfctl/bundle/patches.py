@@ -1,0 +1,96 @@
+"""Find the patch release that a minor version, such as v1.36, stands for."""
+
+from __future__ import annotations
+
+import queue
+import re
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from kubefort.errors import InvalidInput, KubefortError, Unavailable
+from kubefort.kubeadm.upgrades import newest_patch
+from kubefort.model.versions import PATCHES, minor_only, parse
+
+from kfctl.cli.source_options import Sources
+
+TIMEOUT_S = 5.0
+"""The time for a whole lookup, including DNS and redirects."""
+
+
+@dataclass
+class Patches:
+    """Looks up patch releases on the download site of `sources`. If `sources` is None, it never uses the network.
+
+    After one lookup that gets no response, it does not try again. Lookups block for up to TIMEOUT_S.
+    """
+
+    sources: Sources | None
+    note: Callable[[str], None]
+    _unreachable: str = ""
+
+    def resolve(self, wanted: str, at_hand: Iterable[str] = ()) -> str:
+        """Return the full version for `wanted`, such as v1.36.7 for 1.36.7, 1.36 or v1.36. Raises InvalidInput.
+
+        A minor version means its newest published patch. Offline, it means the newest of `at_hand`, which are the
+        versions of bundles, or else the newest that this build knows. It is never older than one of `at_hand`.
+        """
+        minor = minor_only(wanted)
+        if minor is None:
+            return str(parse(wanted))
+        own, why = newest_patch(wanted, at_hand), ""
+        try:
+            if published := self.published(minor):
+                version = newest_patch(wanted, filter(None, (published, own)))
+                self.note(f"the newest patch release of v1.{minor} is {version}")
+                return version
+        except KubefortError as error:
+            why = f"cannot look up the newest patch release of v1.{minor} ({error.message}); "
+        if not own and minor not in PATCHES:
+            raise InvalidInput(
+                f"{why}no release of Kubernetes v1.{minor} is known", f"use a full version, such as v1.{minor}.0"
+            )
+        version = own or f"v1.{minor}.{PATCHES[minor]}"
+        self.note(f"{why}using {version}, the newest of v1.{minor} that {'is at hand' if own else 'kfctl knows'}")
+        return version
+
+    def published(self, minor: int) -> str:
+        """Return the newest patch on the download site, or "" without `sources`. Raises KubefortError."""
+        if self.sources is None:
+            return ""
+        if self._unreachable:
+            raise Unavailable(self._unreachable)
+        url = f"{self.sources.binaries}/release/stable-1.{minor}.txt"
+        try:
+            found = _read(url)
+        except Unavailable as error:
+            self._unreachable = error.message
+            raise
+        if not re.fullmatch(rb"v1\.%d\.(0|[1-9][0-9]{0,3})\s*" % minor, found):
+            raise InvalidInput(f"{url} does not contain a release of v1.{minor}")
+        return found.decode().strip()
+
+
+def _read(url: str) -> bytes:
+    """Return the start of a file. A socket's timeout does not limit DNS or a slow sender, so a thread reads it."""
+    from kfctl.bundle.download import opened
+
+    results: queue.SimpleQueue[bytes | KubefortError] = queue.SimpleQueue()
+
+    def read() -> None:
+        try:
+            with opened(url, timeout=TIMEOUT_S) as response:
+                body = response.read(64)
+                is_cut = len(body) < 64 and response.length  # v1.36.1 is also the start of v1.36.12
+            results.put(Unavailable(f"cannot fetch {url}: the response is incomplete") if is_cut else body)
+        except KubefortError as error:
+            results.put(error)
+
+    threading.Thread(target=read, daemon=True).start()
+    try:
+        result = results.get(timeout=TIMEOUT_S)
+    except queue.Empty:
+        raise Unavailable(f"cannot fetch {url}: no response within {TIMEOUT_S:.0f} s") from None
+    if isinstance(result, KubefortError):
+        raise result
+    return result

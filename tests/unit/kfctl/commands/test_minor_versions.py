@@ -1,0 +1,235 @@
+"""A minor version means its newest patch, in every command that takes a version. The download site is a real server."""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+from kfctl.actions import bundles
+from kfctl.bundle import patches
+from kfctl.bundle.patches import Patches
+from kfctl.cli.source_options import Sources
+from kfctl.local import this_host
+from kubefort.config import loader
+from kubefort.errors import InvalidInput
+from kubefort.model import document
+from kubefort.model.bundle import MANIFEST, Manifest
+from kubefort.model.cluster import Cluster
+from kubefort.model.operation import Plan
+from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, PATCHES, pinned
+from msgspec.structs import replace
+
+from tests.support.kfctl.cli import Kfctl
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.servers.registry import Reply, Request, Server, serving
+
+OFFLINE = "--binaries-url=http://127.0.0.1:9"
+HEADER = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
+
+
+@dataclass
+class Site:
+    """Publishes patch 90 of each known minor version, unless `reply` is set."""
+
+    server: Server = field(init=False)
+    reply: Reply | None = None
+
+    def handle(self, request: Request) -> Reply:
+        minor = int(request.path.split(".")[-2])
+        return self.reply or (Reply(body=f"v1.{minor}.90\n".encode()) if minor in PATCHES else Reply(404))
+
+    @property
+    def flag(self) -> str:
+        return f"--binaries-url={self.server.url}"
+
+    def patches(self, notes: list[str]) -> Patches:
+        return Patches(Sources(binaries=self.server.url), notes.append)
+
+
+@pytest.fixture
+def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setattr(patches, "TIMEOUT_S", 60.0)
+    monkeypatch.setattr(os, "environ", {k: v for k, v in os.environ.items() if not k.lower().endswith("_proxy")})
+    found = Site()
+    with serving(found.handle) as found.server:
+        yield found
+
+
+@pytest.fixture(autouse=True)
+def downloaded(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Act as root on the coordinator's host of a v1.34.3 cluster, and return the versions that kfctl downloads."""
+    hosts = (HostOverview("cp1", "control-plane", "10.0.0.1", "node", 1, True, kubernetes_version="v1.34.3"),)
+    fake.overview, fake.versions = Overview("9.9.9", 1000.0, Cluster("v1.34.3"), hosts), ["v1.34.3", "v1.35.1"]
+    fake.states = [operation("succeeded", kind="upgrade")]
+    fake.plan = Plan(tuple(fake.states))
+    found: list[str] = []
+
+    def download(cluster: Cluster, *_: object) -> Path:
+        found.append(cluster.kubernetes_version)
+        return tmp_path
+
+    monkeypatch.setattr(bundles, "download", download)
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr("kubefort.system.paths.COORDINATOR", tmp_path)
+    return found
+
+
+def requested(fake: FakeCoordinator) -> list[str]:
+    requests = (*fake.requests("StartOperation"), *fake.requests("StartPlan"))
+    return [json.loads(each.arguments)["version"] for each in requests]
+
+
+def bundle(directory: Path, version: str) -> str:
+    (directory / MANIFEST).write_bytes(document.encode(Manifest(version, "3.6.5", ())))
+    return f"--bundle={directory}"
+
+
+def test_every_supported_minor_version_has_a_pin() -> None:
+    assert [*PATCHES] == [*range(OLDEST, NEWEST + 1)]
+
+
+@pytest.mark.parametrize(
+    ("wanted", "at_hand", "expected"),
+    [("1.36", ["v1.36.2"], "v1.36.90"), ("v1.36", ["v1.36.100", "v1.37.0"], "v1.36.100"), ("1.36.2", [], "v1.36.2")],
+)
+def test_online(site: Site, wanted: str, at_hand: list[str], expected: str) -> None:
+    assert site.patches([]).resolve(wanted, at_hand) == expected
+    assert len(site.server.requests) == (wanted != "1.36.2")
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        Reply(404),
+        Reply(body=b"<html>" * 10**4),
+        Reply(body=b"v1.37.1"),
+        Reply(body=b"v1.36.1/../../x"),
+        Reply(body=b"v1.36.1-rc.0"),
+        Reply(headers={"Content-Length": "8"}, body=b"v1.36.1"),
+    ],
+)
+def test_without_a_valid_answer_the_newest_bundle_or_the_pin_is_used(site: Site, reply: Reply) -> None:
+    site.reply, notes = reply, list[str]()
+    assert site.patches(notes).resolve("v1.36", ["v1.36.9", "v1.36.10", "v1.36.11-rc.0", "v1.37.0"]) == "v1.36.10"
+    assert site.patches(notes).resolve("v1.36", ["v1.35.0"]) == pinned("v1.36")
+    assert [site.server.url in each for each in notes] == [True, True]
+
+
+def test_a_site_that_never_answers_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Socket timeouts do not apply to DNS."""
+    ended, asked = threading.Event(), list[object]()
+
+    def hang(*arguments: object) -> list[Any]:
+        asked.append(arguments)
+        ended.wait()
+        return []
+
+    monkeypatch.setattr(patches, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr("socket.getaddrinfo", hang)
+    lookup = Patches(Sources(binaries="http://dl.invalid"), print)
+    try:
+        assert [lookup.resolve(each) for each in ("v1.35", "v1.36")] == [pinned("v1.35"), pinned("v1.36")]
+        assert len(asked) <= 1
+    finally:
+        ended.set()
+
+
+@pytest.mark.parametrize("wanted", ["v1.99", "v1.19", "v2.1", "1.036", "v1"])
+def test_an_unknown_minor_version_is_rejected(site: Site, wanted: str) -> None:
+    with pytest.raises(InvalidInput):
+        site.patches([]).resolve(wanted)
+
+
+def test_bundle_create(kfctl: Kfctl, site: Site, tmp_path: Path) -> None:
+    (file := tmp_path / "cluster.yaml").write_text(f"{HEADER}kubernetesVersion: v1.35")
+    for argument, expected in (("1.36", "bundle-v1.36.90"), (f"--config={file}", "bundle-v1.35.90")):
+        result = kfctl("bundle", "create", argument, site.flag, "--dry-run", "-o", "json")
+        assert json.loads(result.stdout)["directory"] == expected
+
+
+def test_init(kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def address() -> str:
+        return "10.0.0.1"
+
+    def version(*flags: str) -> str:
+        result = kfctl("init", "--dry-run", "-o", "json", *flags)
+        return str(json.loads(result.stdout.splitlines()[-1])["cluster"]["kubernetesVersion"])
+
+    monkeypatch.setattr(this_host, "advertise_address", address)
+    fake.overview, fake.versions = Overview("9.9.9", 1000.0), []
+    (file := tmp_path / "cluster.yaml").write_text(f"{HEADER}kubernetesVersion: 1.30\n")
+    assert version("--kubernetes-version=1.36", bundle(tmp_path, "v1.36.4"), site.flag) == "v1.36.4"
+    assert site.server.requests == []
+    assert version(site.flag) == f"{DEFAULT}.90"
+    assert version(OFFLINE) == pinned(DEFAULT)
+    assert version(f"--config={file}", site.flag) == "v1.30.90"
+    file.write_text(f"{HEADER}proxy: {{httpProxy: '{site.server.url}', httpsProxy: '{site.server.url}'}}\n")
+    assert version(f"--config={file}", "--kubernetes-version=v1.35", "--binaries-url=http://dl.invalid") == "v1.35.90"
+
+
+def test_upgrade_downloads_the_newest_patch_of_each_minor_version(
+    kfctl: Kfctl, site: Site, fake: FakeCoordinator, downloaded: list[str]
+) -> None:
+    planned = kfctl("upgrade", "plan", "1.37", "--multi-minor", site.flag)
+    assert (planned.exit_code, downloaded, requested(fake)) == (3, [], [])
+    assert "Download Kubernetes v1.36.90" in planned.stdout
+    assert "kfctl upgrade apply v1.37.90 --multi-minor" in planned.stdout
+    assert kfctl("upgrade", "apply", "1.37", "--multi-minor", site.flag).exit_code == 0
+    assert (downloaded, requested(fake)) == (["v1.35.90", "v1.36.90", "v1.37.90"], ["v1.37.90"])
+    assert len(fake.requests("AddBundle")) == 3
+
+
+@pytest.mark.parametrize("command", ["apply", "plan"])
+@pytest.mark.parametrize("why", ["offline", "signed", "unfinished"])
+def test_upgrade_uses_the_bundle_at_hand(
+    kfctl: Kfctl, site: Site, fake: FakeCoordinator, downloaded: list[str], command: str, why: str
+) -> None:
+    cluster = Cluster("v1.34.3", trusted_keys=("key",) if why == "signed" else ())
+    fake.overview = replace(fake.overview, cluster=cluster, upgrading_to="v1.35.1" if why == "unfinished" else "")
+    kfctl("upgrade", command, "v1.35", OFFLINE if why == "offline" else site.flag)
+    assert (requested(fake), downloaded, site.server.requests) == (["v1.35.1"], [], [])
+
+
+@pytest.mark.parametrize("words", ["apply v1.35", "apply v1.35 --dry-run", "component etcd v1.35"])
+def test_a_command_with_a_bundle_stays_offline(
+    kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, words: str
+) -> None:
+    flags = (site.flag,) if words.startswith("apply") else ()
+    assert kfctl("upgrade", *words.split(), bundle(tmp_path, "v1.35.1"), *flags).exit_code == 0
+    assert (requested(fake), site.server.requests) == (["v1.35.1"], [])
+
+
+def test_plan_says_what_is_newer(kfctl: Kfctl, site: Site, fake: FakeCoordinator) -> None:
+    def newer(flag: str) -> tuple[list[str], bool]:
+        result = kfctl("upgrade", "plan", flag, "-o", "json")
+        return json.loads(result.stdout)["newerReleases"], "cannot look up" in result.stderr
+
+    assert newer(site.flag) == (["v1.34.90", "v1.35.90"], False)
+    assert "kfctl upgrade apply v1.34.90" in kfctl("upgrade", "plan", site.flag).stdout
+    assert newer(OFFLINE) == ([pinned("v1.34"), pinned("v1.35")], True)
+    fake.overview = replace(fake.overview, cluster=Cluster(f"v1.{NEWEST}.90"))
+    assert newer(site.flag) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("text", "runs", "expected"),
+    [("v1.30", "", "v1.30"), ("1.30", "", "v1.30"), ("'1.30'", "v1.30.2", "v1.30.2"), ("v1.31", "v1.30.2", "v1.31")],
+)
+def test_a_cluster_on_any_patch_matches_a_file_with_its_minor_version(text: str, runs: str, expected: str) -> None:
+    content = f"{HEADER}kubernetesVersion: {text}".encode()
+    assert loader.parse(content, "cluster.yaml", Cluster(runs) if runs else None)[0].kubernetes_version == expected
+
+
+@pytest.mark.parametrize(("text", "code"), [("v1.36", 0), ("v1.35", 1), ("v1.19", 1)])
+def test_validate_compares_the_minor_version_with_the_bundle(
+    kfctl: Kfctl, tmp_path: Path, text: str, code: int
+) -> None:
+    (file := tmp_path / "cluster.yaml").write_text(f"{HEADER}kubernetesVersion: {text}")
+    assert kfctl("config", "validate", str(file), bundle(tmp_path, "v1.36.4")).exit_code == code
