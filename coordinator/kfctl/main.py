@@ -20,7 +20,7 @@ SECTIONS = {
         "adopt": "Take over a cluster that kubeadm created.",
         "token": "Manage join tokens.",
         "kubeconfig": "Generate an administrator kubeconfig.",
-        "config": "Create and validate cluster.yaml files.",
+        "config": "Create, view and validate cluster.yaml files.",
         "bundle": "Manage bundles of Kubernetes binaries and images.",
     },
     "Inspect and troubleshoot": {

@@ -263,6 +263,11 @@ class Client:
         request = wire.AddBundleRequest(directory=directory, initial_keys=initial_keys)
         return (await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))).kubernetes_version
 
+    async def cluster_file(self) -> document.Object:
+        """Return the running cluster as a cluster.yaml, with references in place of secrets."""
+        answer = await self._call(self._stub.GetClusterFile(wire.GetClusterFileRequest(), timeout=REQUEST_TIMEOUT_S))
+        return document.decode(answer.file, document.Object, "the coordinator's cluster.yaml")
+
     async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:
         """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.host_files)."""
         stored = {}

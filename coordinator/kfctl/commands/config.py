@@ -1,4 +1,4 @@
-"""kfctl config: create and validate cluster.yaml files."""
+"""kfctl config: create, view and validate cluster.yaml files."""
 
 from __future__ import annotations
 
@@ -6,15 +6,45 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, output_option, run
+from kfctl.cli.options import Output, config_of, output_option, run
 
 
 @click.group()
 def command() -> None:
-    """Create and validate cluster.yaml files.
+    """Create, view and validate cluster.yaml files.
 
-    These commands do not contact the coordinator.
+    Only `kfctl config view` contacts the coordinator.
     """
+
+
+@command.command()
+@click.option(
+    "-o", "--output", type=click.Choice(["yaml", "json"]), default="yaml", show_default=True, help="Output format."
+)
+@click.pass_context
+def view(context: click.Context, output: str) -> None:
+    """Print the running cluster as a cluster.yaml.
+
+    The output has every setting and every host, including the changes of other commands. Applying it changes nothing.
+
+    Files, add-on values, environment variables and credentials appear as references, such as stored:3f2a... A reference
+    works from any machine, but only for this cluster, and until you replace its value. The command needs the role
+    admin.
+
+    \b
+    Examples:
+      # Save the configuration, to edit and apply it
+      kfctl config view > cluster.yaml
+    """
+    import json
+
+    from kubefort.config.kubectl_yaml import dump
+
+    from kfctl.api.client import call
+
+    data = call(config_of(context), lambda client: client.cluster_file())
+    text = json.dumps(data, indent=2, ensure_ascii=False) if output == "json" else dump(data, sort_keys=False)
+    click.echo(text.rstrip("\n"))
 
 
 @command.command("print-defaults")

@@ -66,6 +66,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/RevokeHost": Access(role="operator"),
     "/kubefort.v1.ControlService/PauseHost": Access(role="operator"),
     "/kubefort.v1.ControlService/IssueKubeconfig": Access(role="admin"),
+    "/kubefort.v1.ControlService/GetClusterFile": Access(role="admin", audited=False),
     "/kubefort.v1.ControlService/StoreFile": Access(role="admin"),
     "/kubefort.v1.ControlService/AddBundle": Access(role="admin"),
     "/kubefort.v1.ControlService/ListBundles": Access(role="viewer", audited=False),

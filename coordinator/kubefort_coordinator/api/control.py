@@ -246,6 +246,11 @@ class Control(ControlServiceServicer):
         memory.trim()
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)
 
+    async def GetClusterFile(self, request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
+        from kubefort_coordinator.operations.apply import view  # it loads the YAML parser
+
+        return wire.GetClusterFileResponse(file=msgspec.json.encode(view.of_cluster(self._coordinator)))
+
     async def StoreFile(self, request: wire.StoreFileRequest, context: Any) -> wire.StoreFileResponse:
         if len(request.content) > MAX_BYTES:
             raise InvalidInput(f"the file has {len(request.content)} bytes, expected at most {MAX_BYTES}")

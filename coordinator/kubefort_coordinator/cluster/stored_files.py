@@ -13,11 +13,12 @@ from kubefort_coordinator.state.records import Records
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
     """Raise InvalidInput unless the coordinator has every file that the settings name."""
     stored = coordinator.pki.stored_files()
-    for source in (*host_files.sources(cluster), *(source for each in cluster.all_addons for source in each.files)):
+    files = (*host_files.sources(cluster), *(source for each in cluster.all_addons for source in each.files))
+    for source in (*files, *host_files.references(document.encode(cluster).decode())):
         if not host_files.is_stored(source) or host_files.secret_name(source) not in stored:
             raise InvalidInput(
-                f"the coordinator does not have the file {source}",
-                "name the file's path in cluster.yaml and re-run the command",
+                f"the coordinator does not have the file or secret {source}",
+                "write the file's path or the value in cluster.yaml, and re-run the command",
             )
 
 

@@ -17,6 +17,7 @@ from kubefort.config.validation import Problem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
+from kubefort.model.host_files import is_stored
 from kubefort.model.versions import minor_only, pinned
 
 __all__ = [
@@ -91,6 +92,8 @@ def problems(
         checked = msgspec.structs.replace(file, kubernetes_version=stand_in or file.kubernetes_version)
         found = validate(_overlay(current, checked, source.data) if current else checked.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
+        # A reference stands for a value that only the coordinator knows, and checks.
+        found = [each for each in found if not is_stored(source.texts.get(each.path, ""))]
     errors = [with_position(source, p, name) for p in found if p.severity == "error"]
     warnings = [with_position(source, p, name) for p in found if p.severity == "warning"]
     return file, errors, warnings

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, ProvidedCA
+from kubefort.redaction import patterns
 
 HIDDEN = "(hidden)"
 
@@ -16,6 +17,20 @@ SECRET_KEYS = frozenset(
 )
 HARMLESS = frozenset({"true", "false", "systemd", "kubelet", "kube-proxy", *PORTS})
 URL_SECRET = re.compile(r"(?<=://)[^/\s]+(?=@)|(?<=\?)[\w.-]+=\S+")
+
+
+def is_secret(keys: tuple[str, ...], value: str) -> bool:
+    """Return whether even an admin's output must not show a value. `keys` lead to it in cluster.yaml.
+
+    These are file contents, environment variables, HTTP headers, and what has the name or the form of a credential.
+    """
+    if not value or keys[-1] == "feature-gates":  # the name of a gate can end in "Token"
+        return False
+    return (
+        keys[-2:] in (("files", "content"), ("env", "value"), ("httpHeaders", "value"))
+        or not {"extraEnvs", "staticPodURLHeader", "manifest-url-header"}.isdisjoint(keys)
+        or any(patterns.spans(f"{keys[-1]}={value}"))
+    )
 
 
 def public_settings(cluster: Cluster) -> Cluster:

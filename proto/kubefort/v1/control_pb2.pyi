@@ -65,6 +65,41 @@ class StartOperationResponse(_message.Message):
 Global___StartOperationResponse: _TypeAlias = StartOperationResponse  # noqa: Y015
 
 @_typing.final
+class GetClusterFileRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetClusterFileRequest: _TypeAlias = GetClusterFileRequest  # noqa: Y015
+
+@_typing.final
+class GetClusterFileResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILE_FIELD_NUMBER: _builtins.int
+    file: _builtins.bytes
+    """ClusterFile, JSON."""
+    def __init__(
+        self,
+        *,
+        file: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetClusterFileResponse: _TypeAlias = GetClusterFileResponse  # noqa: Y015
+
+@_typing.final
 class StoreFileRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

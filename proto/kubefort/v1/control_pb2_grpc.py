@@ -135,6 +135,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.IssueKubeconfigRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.IssueKubeconfigResponse.FromString,
                 _registered_method=True)
+        self.GetClusterFile = channel.unary_unary(
+                '/kubefort.v1.ControlService/GetClusterFile',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileResponse.FromString,
+                _registered_method=True)
         self.StoreFile = channel.unary_unary(
                 '/kubefort.v1.ControlService/StoreFile',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.StoreFileRequest.SerializeToString,
@@ -292,6 +297,13 @@ class ControlServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetClusterFile(self, request, context):
+        """Return the running cluster as a cluster.yaml, with references in place of secrets.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StoreFile(self, request, context):
         """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference.
         """
@@ -414,6 +426,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.IssueKubeconfig,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.IssueKubeconfigRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.IssueKubeconfigResponse.SerializeToString,
+            ),
+            'GetClusterFile': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetClusterFile,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileResponse.SerializeToString,
             ),
             'StoreFile': grpc.unary_unary_rpc_method_handler(
                     servicer.StoreFile,
@@ -972,6 +989,33 @@ class ControlService:
             '/kubefort.v1.ControlService/IssueKubeconfig',
             kubefort_dot_v1_dot_control__pb2.IssueKubeconfigRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.IssueKubeconfigResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetClusterFile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/GetClusterFile',
+            kubefort_dot_v1_dot_control__pb2.GetClusterFileRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.GetClusterFileResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -69,6 +69,8 @@ class ControlServiceStub:
     """Stop a host's agent from making changes for some time. Returns when the agent has acknowledged the pause."""
     IssueKubeconfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.IssueKubeconfigRequest, _control_pb2.IssueKubeconfigResponse]
     """Issue an admin kubeconfig with a certificate for the caller's key."""
+    GetClusterFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetClusterFileRequest, _control_pb2.GetClusterFileResponse]
+    """Return the running cluster as a cluster.yaml, with references in place of secrets."""
     StoreFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
     AddBundle: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddBundleRequest, _control_pb2.AddBundleResponse]
@@ -116,6 +118,8 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Stop a host's agent from making changes for some time. Returns when the agent has acknowledged the pause."""
     IssueKubeconfig: _aio.UnaryUnaryMultiCallable[_control_pb2.IssueKubeconfigRequest, _control_pb2.IssueKubeconfigResponse]  # type: ignore[assignment]
     """Issue an admin kubeconfig with a certificate for the caller's key."""
+    GetClusterFile: _aio.UnaryUnaryMultiCallable[_control_pb2.GetClusterFileRequest, _control_pb2.GetClusterFileResponse]  # type: ignore[assignment]
+    """Return the running cluster as a cluster.yaml, with references in place of secrets."""
     StoreFile: _aio.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]  # type: ignore[assignment]
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
     AddBundle: _aio.UnaryUnaryMultiCallable[_control_pb2.AddBundleRequest, _control_pb2.AddBundleResponse]  # type: ignore[assignment]
@@ -280,6 +284,14 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.IssueKubeconfigResponse, _abc.Awaitable[_control_pb2.IssueKubeconfigResponse]]:
         """Issue an admin kubeconfig with a certificate for the caller's key."""
+
+    @_abc_1.abstractmethod
+    def GetClusterFile(
+        self,
+        request: _control_pb2.GetClusterFileRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.GetClusterFileResponse, _abc.Awaitable[_control_pb2.GetClusterFileResponse]]:
+        """Return the running cluster as a cluster.yaml, with references in place of secrets."""
 
     @_abc_1.abstractmethod
     def StoreFile(

@@ -206,6 +206,10 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("AddBundle", request, context)
         return control_pb2.AddBundleResponse(kubernetes_version="v1.36.2")
 
+    async def GetClusterFile(self, request: Any, context: Any) -> control_pb2.GetClusterFileResponse:
+        await self._note("GetClusterFile", request, context)
+        return control_pb2.GetClusterFileResponse(file=b'{"apiVersion": "kubefort.dev/v1", "kind": "Cluster"}')
+
     async def StoreFile(self, request: Any, context: Any) -> control_pb2.StoreFileResponse:
         await self._note("StoreFile", request, context)
         return control_pb2.StoreFileResponse(source="stored:" + "0" * 32)

@@ -27,6 +27,7 @@ from kubefort.model.cluster import (
     Taint,
 )
 from kubefort.model.document import Document
+from kubefort.model.host_files import is_stored
 from kubefort.model.operation import (
     ConfigureArguments,
     ConvertArguments,
@@ -35,6 +36,7 @@ from kubefort.model.operation import (
     ServicePoolArguments,
     StoreArguments,
 )
+from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
 
 from kubefort_coordinator.desired.render import run_modes
@@ -291,14 +293,13 @@ def _path(host: HostRecord, component: str) -> str:
 
 
 def _masked(path: str, value: object) -> object:
-    """Hide the values of environment variables, which may be secrets."""
+    """Hide the values that may be secrets. A plan ends up in the logs of pipelines."""
     if isinstance(value, dict):
-        if path.endswith(".extraEnvs"):
-            return dict.fromkeys(value, HIDDEN)
         return {key: _masked(f"{path}.{key}", each) for key, each in value.items()}
-    if isinstance(value, list):
+    if isinstance(value, (list, tuple)):
         return [_masked(path, each) for each in value]
-    return HIDDEN if path.endswith(".env.value") else value
+    is_shown = not isinstance(value, str) or is_stored(value) or path.startswith(("files.", "trustedKeys"))  # digests
+    return value if is_shown or not is_secret((*path.split("."),), str(value)) else HIDDEN
 
 
 def _short(value: object) -> str:

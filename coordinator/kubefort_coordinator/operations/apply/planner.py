@@ -45,10 +45,11 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     from kubefort.config import addon_files, loader
 
     from kubefort_coordinator.operations.apply.diff import changes
+    from kubefort_coordinator.operations.apply.view import with_secrets
 
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
-    file = host_files.with_sources(file, lambda source: arguments.stored.get(source, source))
+    file = host_files.with_sources(with_secrets(file, coordinator), lambda source: arguments.stored.get(source, source))
     named = loader.explicit_settings(arguments.content, arguments.name)
     found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}

@@ -13,10 +13,22 @@ from typing import Any
 
 import grpc.aio
 import pytest
+import yaml
 from kfctl.api import credentials
 from kubefort.model import document
 from kubefort.model.cluster import HostEntry
-from kubefort.model.operation import ApplyArguments, GateSettings, OperationState, Plan, UpgradeArguments
+from kubefort.model.operation import (
+    ApplyArguments,
+    ComponentUpgradeArguments,
+    ConvertArguments,
+    GateSettings,
+    LabelArguments,
+    LoadBalancerArguments,
+    NodeChange,
+    OperationState,
+    Plan,
+    UpgradeArguments,
+)
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.cluster.health import host_health
@@ -231,3 +243,29 @@ async def test_a_later_operation_that_cannot_run_is_refused_before_anything_chan
         await cluster.start_plan("apply", ApplyArguments("bad.yaml", cluster_file(unknown=1)))
     assert cluster.operations() == []
     assert cluster.running.world.coordinator.records.require_cluster().upgrade is None
+
+
+async def view(cluster: Cluster, *flags: str) -> str:
+    code, text = await finish(await cluster.kfctl("config", "view", *flags))
+    assert code == 0, text
+    return text
+
+
+async def test_the_view_follows_other_commands_and_applying_it_changes_nothing(cluster: Cluster) -> None:
+    running, gate = cluster.running, UPGRADE.gate
+    await cluster.add_bundle("v1.34.2")
+    for kind, request in (
+        ("convert", ConvertArguments(("etcd",), "systemd", gate=gate)),
+        ("convert", ConvertArguments(("kube-proxy",), "docker", hosts=("w-1",), gate=gate)),
+        ("load-balancer", LoadBalancerArguments("haproxy", "none", run_mode="systemd", gate=gate)),
+        ("label", LabelArguments("w-1", NodeChange({"disk": "ssd"}))),
+        ("upgrade-component", ComponentUpgradeArguments("v1.34.2", gate=gate, component="kubelet")),
+    ):
+        assert (await running.end((await running.start(kind, request)).id)).status == "succeeded"
+    text, as_json = await view(cluster), await view(cluster, "-o", "json")
+    data = json.loads(as_json)
+    assert yaml.safe_load(text) == data
+    assert (data["loadBalancer"], data["components"]["etcd"]) == ("haproxy", {"runMode": "systemd"})
+    assert (data["hosts"][1]["runModes"], data["hosts"][1]["labels"]) == ({"kube-proxy": "docker"}, {"disk": "ssd"})
+    for each in (text, as_json):
+        assert await cluster.start_plan("apply", ApplyArguments("view", each.encode())) == Plan()

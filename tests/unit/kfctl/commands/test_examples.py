@@ -39,6 +39,7 @@ READ_ONLY = {
     "upgrade status",
     "config print-defaults",
     "config validate",
+    "config view",
     "config schema",
     "bundle verify",
     "package verify",
@@ -101,7 +102,8 @@ def test_output_flag_always_selects_the_format(path: str) -> None:
     else:
         assert found["-o"] is found["--output"]
         assert isinstance(found["-o"].type, click.Choice)
-        assert list(found["-o"].type.choices) == ["text", "json", *(["cloud-init"] if path == "token create" else [])]
+        own = {"token create": ["text", "json", "cloud-init"], "config view": ["yaml", "json"]}
+        assert list(found["-o"].type.choices) == own.get(path, ["text", "json"])
 
 
 @pytest.mark.parametrize("path", sorted(COMMANDS))

@@ -32,7 +32,7 @@ from tests.support.paths import REPOSITORY
 from tests.support.vip.status import ACTIVE
 
 PUBLISHED = REPOSITORY / "docs/reference/json-output.txt"
-OWN_FORM = {"config print-defaults", "config schema", "kubeconfig", "completion"}
+OWN_FORM = {"config print-defaults", "config schema", "config view", "kubeconfig", "completion"}
 """These commands print a document in another format."""
 
 COMMANDS = {

@@ -1,0 +1,215 @@
+"""`kfctl config view` prints every setting and no secret, and applying its output changes nothing."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from kfctl.actions.validate import validate
+from kubefort.config import addon_files, kubectl_yaml, loader
+from kubefort.errors import InvalidInput
+from kubefort.model import host_files
+from kubefort.model.cluster import SETTINGS, Cluster, HostEntry
+from kubefort.model.operation import ApplyArguments, ConfigureArguments
+from kubefort.model.status import Facts
+from kubefort_coordinator.cluster import stored_files
+from kubefort_coordinator.cluster.addons import content
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.engine.planner import Steps
+from kubefort_coordinator.operations.apply import planner, view
+from kubefort_coordinator.state.records import ClusterRecord, HostRecord
+
+SECRET = "hunter2"
+KEY = """-----BEGIN PUBLIC KEY-----
+MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEO2KVBjY2nT0Pe54ayrx6IC9oisIF
+0Z3zYleUqlnLCBkLlcATIrux3wodtH95vO4v+fu2G3rFrhoUP443kl+PrQ==
+-----END PUBLIC KEY-----
+"""
+ETCD_CA = {"etcd": {"certFile": "/root/etcd-ca.crt", "keyFile": "/root/etcd-ca.key"}}
+API_SERVER = {
+    "runMode": "static-pod",
+    "extraArgs": {
+        "audit-log-maxage": "30",
+        "api-audiences": ["on", "1e3"],
+        "feature-gates": "AllAlpha=false,AllBeta=true",
+        "oidc-issuer-url": f"https://me:{SECRET}@login.example.org",
+        "oidc-client-id": "kubernetes",
+    },
+    "extraEnvs": {"ANY": SECRET},
+    "extraVolumes": [{"name": "audit", "hostPath": "/var/log/audit", "mountPath": "/var/log/audit"}],
+    "patch": {"spec": {"containers": [{"name": "kube-apiserver", "env": [{"name": "A", "value": SECRET}]}]}},
+}
+
+SAMPLES: dict[str, Any] = {
+    # A value other than the default for each setting, as in cluster.yaml. Put SECRET wherever a secret can be.
+    "kubernetesVersion": "v1.35.6",
+    "name": "no",
+    "domain": "example.internal",
+    "endpoint": "api.example.org:443",
+    "vip": {"address": "10.0.0.100", "vrid": 7},
+    "loadBalancer": "nginx",
+    "loadBalancerPort": 9443,
+    "failover": {"moveAfterSeconds": 7},
+    "podSubnets": ["10.32.0.0/16"],
+    "serviceSubnets": ["10.64.0.0/20"],
+    "podNetwork": "external",
+    "podNetworkManifests": ["secret.yaml"],
+    "containerRuntime": {"source": "host"},
+    "keyAlgorithm": "RSA-2048",
+    "encryptionAtRest": False,
+    "certSans": ["api.example.org"],
+    "components": {"kube-apiserver": API_SERVER, "etcd": {"runMode": "systemd"}, "haproxy": {"runMode": "docker"}},
+    "etcdSnapshots": {"intervalHours": 0, "s3": {"bucket": "backups"}},
+    "rebootSchedule": {"windows": ["Sat 02:00-05:00"], "maxUnavailable": "25%"},
+    "certificateAuthorities": ETCD_CA,
+    "externalEtcd": ["https://10.0.0.21:2379"],
+    "store": "etcd",
+    "files": [
+        {"path": "/etc/a", "source": "password"},
+        {"path": "/etc/b", "content": f"{SECRET}\n", "mode": "0644"},
+        {"path": "/etc/c", "content": ""},
+    ],
+    "registries": {"registry.example.org": {"username": "me", "passwordFile": "password"}},
+    "proxy": {"httpsProxy": "http://proxy.example.org:3128", "username": "me", "passwordFile": "password"},
+    "kubelet": {"maxPods": 200, "shutdownGracePeriod": None, "staticPodURLHeader": {"X-Who": [SECRET]}},
+    "kubeletServingCertificates": "signed",
+    "kubeProxy": {"mode": "nftables"},
+    "dns": "none",
+    "etcdCertSans": ["etcd.example.org"],
+    "trustedKeys": [KEY],
+    "profile": "cis",
+    "profiling": True,
+    "addons": [
+        {"name": "a", "manifests": ["secret.yaml"]},
+        {
+            "name": "b",
+            "chart": {"repository": "https://charts.example.org", "name": "web", "version": "1.2.3"},
+            "values": {"any": SECRET},
+            "valuesFiles": ["secret.yaml"],
+        },
+    ],
+    "serviceLoadBalancer": {"addresses": ["10.0.0.200-10.0.0.220"]},
+    "controlPlaneWorkloads": True,
+}
+NEEDS: dict[str, dict[str, Any]] = {
+    "podNetworkManifests": {"podNetwork": "manifest"},
+    "externalEtcd": {"certificateAuthorities": ETCD_CA},
+}
+"""Setting → the other settings that its sample requires."""
+
+HOSTS: list[dict[str, Any]] = [
+    {"name": "cp1", "role": "control-plane", "address": "10.0.0.1", "runModes": {"kube-scheduler": "docker"}},
+    {
+        "name": "w1",
+        "role": "worker",
+        "address": "10.0.0.2",
+        "labels": {"example.org/auth": "true", "size": "010"},
+        "taints": [{"key": "dedicated", "effect": "NoSchedule"}],
+        "runModes": {"kube-proxy": "systemd"},
+        "kubelet": {"maxPods": 50},
+        "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},
+    },
+]
+KEYS = {each.name: each.encode_name for each in msgspec.structs.fields(Cluster)}
+
+
+@pytest.fixture
+def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
+    (tmp_path / "state").mkdir()
+    found = Coordinator(tmp_path / "state")
+    found.pki.ensure_fleet_ca()
+    found.pki.ensure_cluster_keys("ECDSA-P256")
+    yield found
+    found.close()
+
+
+def create(coordinator: Coordinator, **settings: Any) -> Cluster:
+    """Record the cluster that `kfctl init` makes of these settings. No file that they name exists afterwards."""
+    text = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "hosts": HOSTS, **settings})
+    file, _ = loader.parse(text.encode(), "cluster.yaml")
+    cluster, manifest = file.cluster("v1.36.2"), coordinator.directory / "secret.yaml"
+    manifest.write_text(json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": SECRET}}))
+    stored = {name: coordinator.pki.store_file(e) for name, e in addon_files.read(cluster, manifest.parent).items()}
+    manifest.unlink()
+    cluster = host_files.with_sources(cluster, lambda _: coordinator.pki.store_file(SECRET.encode()))
+    cluster = addon_files.with_stored(cluster, stored)
+    derived = f"{cluster.vip.address if cluster.vip else '10.0.0.1'}:{8443 if 'loadBalancer' in settings else 6443}"
+    recorded = msgspec.structs.replace(cluster, endpoint=cluster.endpoint or derived, store="sqlite")
+    coordinator.records.put_cluster(ClusterRecord(recorded, "cp1", bootstrapped=True))
+    coordinator.store_kind = cluster.store
+    for number, each in enumerate(file.hosts):
+        host = HostRecord(each.name, each.role, each.address, Facts(each.name, "m", each.address), number, "node")
+        own = {"labels": each.labels, "taints": each.taints, "run_modes": each.run_modes, "kubelet": each.own_kubelet}
+        coordinator.records.put_host(msgspec.structs.replace(host, joined=True, **own))
+    for addon in cluster.all_addons:
+        record = content.record_of(coordinator, addon)
+        coordinator.records.put_addon(msgspec.structs.replace(record, applied=content.digest(addon), ready=True))
+    return cluster
+
+
+def plan(coordinator: Coordinator, data: object) -> Steps:
+    return planner.plan(ApplyArguments("view.yaml", kubectl_yaml.dump(data).encode()), coordinator)
+
+
+def test_every_field_of_a_host_has_a_sample() -> None:
+    assert {key for host in HOSTS for key in host} == {each.encode_name for each in msgspec.structs.fields(HostEntry)}
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+async def test_the_view_has_the_setting_and_changes_nothing(
+    coordinator: Coordinator, tmp_path: Path, name: str
+) -> None:
+    key = KEYS[name]
+    assert key in SAMPLES, f"add a value of {key} to SAMPLES"
+    cluster = create(coordinator, **{key: SAMPLES[key]}, **NEEDS.get(key, {}))
+    assert getattr(cluster, name) != getattr(loader.ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), name)
+
+    data, path = view.of_cluster(coordinator), tmp_path / "view.yaml"
+    path.write_text(kubectl_yaml.dump(data))
+    assert SECRET not in path.read_text()
+    await validate(path, None)
+    file = view.with_secrets(loader.load(path)[0], coordinator)
+    assert (file.cluster(), file.hosts) == (cluster, msgspec.convert(HOSTS, tuple[HostEntry, ...]))
+    steps = plan(coordinator, data)
+    assert (steps.operations, steps.differences) == ((), ())
+
+
+def test_ordinary_values_are_shown_next_to_references(coordinator: Coordinator) -> None:
+    create(coordinator, components=SAMPLES["components"])
+    shown = view.of_cluster(coordinator)["components"]["kube-apiserver"]["extraArgs"]
+    assert [name for name, value in shown.items() if host_files.is_stored(str(value))] == ["oidc-issuer-url"]
+
+
+def test_an_edited_view_keeps_its_secrets_and_the_plan_hides_them(coordinator: Coordinator) -> None:
+    url = f"https://me:{SECRET}@login.example.org"
+    flags = {"oidc-issuer-url": url, "oidc-client-id": "kubernetes"}
+    create(coordinator, components={"kube-apiserver": {"extraArgs": flags, "extraEnvs": {"OLD": SECRET}}})
+    data = view.of_cluster(coordinator)
+    settings = data["components"]["kube-apiserver"]
+    settings["extraArgs"]["v"], settings["extraEnvs"] = "4", {"NEW": settings["extraEnvs"]["OLD"]}
+    steps = plan(coordinator, data)
+    ((_, step),) = steps.operations
+    assert isinstance(step, ConfigureArguments)
+    changed = step.components["kube-apiserver"]
+    assert (changed.extra_args, changed.extra_envs) == ({**flags, "v": "4"}, {"NEW": SECRET})
+    assert len(steps.differences) == 2
+    assert SECRET not in "".join(steps.differences)
+
+
+@pytest.mark.parametrize("key", ["components", "files", "registries", "proxy", "kubelet", "addons"])
+def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator, tmp_path: Path, key: str) -> None:
+    (tmp_path / "other").mkdir()
+    other = Coordinator(tmp_path / "other")
+    other.pki.ensure_cluster_keys("ECDSA-P256")
+    create(other, **{key: SAMPLES[key]})
+    foreign = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", key: view.of_cluster(other)[key]}
+    other.close()
+    create(coordinator, **{key: SAMPLES[key]})
+    with pytest.raises(InvalidInput, match=f"^{key}.*: unknown reference stored:"):
+        plan(coordinator, foreign)
+    with pytest.raises(InvalidInput, match="stored:"):  # as `kfctl init` does
+        stored_files.require(coordinator, loader.parse(json.dumps(foreign).encode(), "f")[0].cluster("v1.36.2"))
