@@ -62,6 +62,7 @@ nav:
       - tasks/self-upgrade.md
       - tasks/reboots.md
       - tasks/change-settings.md
+      - tasks/automation.md
       - tasks/files.md
       - tasks/addons.md
       - Add-on examples: tasks/addon-examples.md

@@ -2,67 +2,144 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import functools
+import json
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
 from kubefort.config import addon_files, host_files, loader
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.bundle import read_manifest
+from kubefort.model.cluster import Cluster
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.operation import ApplyArguments, Plan
 from msgspec.structs import replace
 
+from kfctl.actions import bundles, upgrade_target
 from kfctl.actions.operation import follow_queue
-from kfctl.api.client import Client, connect
+from kfctl.actions.upgrade_target import Target
+from kfctl.api.client import Client, call
 from kfctl.cli.options import Output
-from kfctl.output.formatting import echo_json
+from kfctl.cli.source_options import Sources
+from kfctl.output.formatting import echo_json, with_defaults
 from kfctl.output.progress import reporter
 
 NO_FLAGS = ApplyArguments("", b"")
 """A request without its file, which `send` adds."""
+_to_stderr = functools.partial(click.echo, err=True)
 
 
-async def show(config: Path, file: Path, output: Output, flags: ApplyArguments = NO_FLAGS) -> bool:
+def show(
+    config: Path,
+    file: Path,
+    sources: Sources,
+    output: Output,
+    flags: ApplyArguments = NO_FLAGS,
+    directories: Sequence[Path] = (),
+) -> bool:
     """Print the changes that the file would make and the operations that make them. Return whether there are any."""
-    async with connect(config) as client:
-        plan = await send(client, file, dry_run=True, flags=flags)
+
+    async def preview(client: Client) -> Plan:
+        target = await _upgrade(client, file, sources, _to_stderr, directories)
+        awaited = [*target.downloads] if target else []
+        for directory in directories:
+            with contextlib.suppress(InvalidInput):  # it is on the coordinator's host, which may be another one
+                awaited.append(read_manifest(directory).kubernetes_version)
+        return await send(client, file, dry_run=True, flags=replace(flags, awaited_bundles=tuple(awaited)))
+
+    plan = call(config, preview)
+    changed = bool(plan.operations or plan.differences)
+    for warning in plan.warnings:
+        _to_stderr(f"warning: {warning}")
     if output == "json":
-        echo_json({"differences": plan.differences, "operations": plan.operations})
+        echo_json({"changed": changed, "differences": plan.differences, "operations": plan.operations})
     else:
-        click.echo(_page(plan))
-    return bool(plan.operations)
+        click.echo(_page(plan) if changed else "No changes.")
+    return changed
 
 
-async def apply(config: Path, file: Path, timeout: float, output: Output, flags: ApplyArguments = NO_FLAGS) -> None:
+def apply(
+    config: Path,
+    file: Path,
+    sources: Sources,
+    timeout: float,
+    output: Output,
+    flags: ApplyArguments = NO_FLAGS,
+    directories: Sequence[Path] = (),
+) -> None:
     """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails."""
-    async with connect(config) as client:
+    report = reporter(output)
+    target = call(config, lambda client: _upgrade(client, file, sources, report.note, directories))
+    for directory in directories:
+        call(config, functools.partial(bundles.add, directory=directory))
+    if target and target.downloads:
+        awaiting = replace(flags, awaited_bundles=target.downloads)
+        call(config, lambda client: send(client, file, dry_run=True, flags=awaiting))  # find errors first
+        upgrade_target.download(config, target, sources, report)
+
+    async def run(client: Client) -> Plan:
+        if target:
+            with contextlib.suppress(Refused):  # the request itself is refused too, unless it is running already
+                _announce(await send(client, file, dry_run=True, flags=flags), output)
         plan = await send(client, file, dry_run=False, flags=flags)
+        for warning in plan.warnings:
+            _to_stderr(f"warning: {warning}")
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
-    status = "applied" if plan.operations else "unchanged"
-    text = f"The cluster matches {file}." if plan.operations else f"The cluster already matches {file}."
-    reporter(output).result(text, status=status, differences=plan.differences)
+        return plan
+
+    plan = call(config, run)
+    changed = bool(plan.operations)
+    text = f"The cluster matches {file}." if changed else f"The cluster already matches {file}."
+    status = "applied" if changed else "unchanged"
+    reporter(output).result(text, status=status, changed=changed, differences=plan.differences)
 
 
 async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArguments = NO_FLAGS) -> Plan:
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
-    content = loader.read(file)
-    overview = await client.overview(NO_HOSTS)
-    if overview.redacted:  # the file would be compared with incomplete settings
-        raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
-    current = overview.cluster
-    parsed, _ = loader.parse(content, str(file), current)
+    content, parsed, current = await _read(client, file)
     addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
     stored = await client.store_files(host_files.read(parsed, file.parent, current) | addons, dry_run)
-    arguments = replace(flags, name=str(file), content=content, stored=stored)
-    plan = await client.start_plan("apply", arguments, dry_run)
-    for warning in plan.warnings:
-        click.echo(f"warning: {warning}", err=True)
-    return plan
+    return await client.start_plan("apply", replace(flags, name=str(file), content=content, stored=stored), dry_run)
+
+
+async def _read(client: Client, file: Path) -> tuple[bytes, loader.ClusterFile, Cluster | None]:
+    """Return the content of a valid file, its settings, and those of the cluster."""
+    content, overview = loader.read(file), await client.overview(NO_HOSTS)
+    if overview.redacted:  # the file would be compared with incomplete settings
+        raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
+    return content, loader.parse(content, str(file), overview.cluster)[0], overview.cluster
+
+
+async def _upgrade(
+    client: Client, file: Path, sources: Sources, note: Callable[[str], None], directories: Sequence[Path]
+) -> Target | None:
+    """Return the version in the file and the bundles to download for it, or None if the cluster has that version."""
+    content, parsed, current = await _read(client, file)
+    if current is None or parsed.kubernetes_version in ("", current.kubernetes_version):
+        return None
+    target = await upgrade_target.choose(
+        client, parsed.kubernetes_version, sources, note, directories, multi_minor=True
+    )
+    # A download includes the image of the file's load balancer.
+    wanted = loader.overlay(current, parsed, loader.explicit_settings(content, str(file)))
+    wanted = replace(current, load_balancer=wanted.load_balancer, components=wanted.components)
+    if target.downloads:
+        bundles.require_download_allowed(replace(current, kubernetes_version=target.downloads[0]))
+    return dataclasses.replace(target, cluster=wanted)
+
+
+def _announce(plan: Plan, output: Output) -> None:
+    values = {"type": "plan", "differences": plan.differences, "operations": plan.operations}
+    click.echo(json.dumps(with_defaults(values)) if output == "json" else f"{_page(plan)}\n")
 
 
 def _page(plan: Plan) -> str:
-    if not plan.operations:
-        return "No changes."
     parts = ["\n".join(plan.differences)]
-    parts += ["\n  ".join([f"{state.title}:", *(phase.title for phase in state.phases)]) for state in plan.operations]
+    for state in plan.operations:
+        lines = [*(phase.title for phase in state.phases), *(f"Warning: {each}." for each in state.warnings)]
+        parts.append("\n  ".join([f"{state.title}:", *lines]))
     return "\n\n".join(parts)

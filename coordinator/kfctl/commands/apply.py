@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
-from kfctl.cli.rollout_options import rollout_options
+from kfctl.cli.options import Output, config_of, ignore_option, mutating, output_option, timeout_option
+from kfctl.cli.source_options import Sources, source_options
+from kfctl.commands.upgrade import bundle_option, upgrade_options
 
 if TYPE_CHECKING:
-    from kubefort.model.operation import RolloutOptions
+    from kubefort.model.operation import UpgradeArguments
 
 
 @click.command()
@@ -27,8 +28,11 @@ if TYPE_CHECKING:
     metavar="ADDON",
     help="Remove this add-on without running its chart's delete hooks. Can be repeated.",
 )
-@rollout_options
-@timeout_option("60m")
+@ignore_option
+@upgrade_options
+@bundle_option
+@source_options
+@timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
@@ -37,7 +41,9 @@ def command(
     file: Path,
     remove_pod_network: bool,
     skip_delete_hooks: tuple[str, ...],
-    rollout: RolloutOptions,
+    options: UpgradeArguments,
+    bundles: tuple[Path, ...],
+    sources: Sources,
     timeout: float,
     dry_run: bool,
     output: Output,
@@ -47,6 +53,9 @@ def command(
     Changes roll out to one control-plane host at a time, and then to the workers in batches. A host that fails is
     reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start.
     Files that need no restart go to all hosts at once. Add-ons are installed, changed and removed last.
+
+    A newer kubernetesVersion upgrades the cluster as `kfctl upgrade apply --multi-minor` does, with the same flags for
+    bundles, drains and preflight checks. The command prints the plan first, and does not ask for confirmation.
 
     Settings that the file omits keep their current values. If the file changes an immutable setting, the command fails
     before it changes anything.
@@ -60,6 +69,8 @@ def command(
       kfctl apply -f cluster.yaml --dry-run
       # Apply the changes
       kfctl apply -f cluster.yaml
+      # Upgrade to the file's kubernetesVersion without internet access
+      kfctl apply -f cluster.yaml --bundle /root/bundle
       # Change one worker first, then a tenth of the workers at a time
       kfctl apply -f cluster.yaml --canary w1 --max-unavailable 10%
     """
@@ -68,8 +79,10 @@ def command(
     from kfctl.actions.apply import apply, show
 
     config = config_of(context)
-    flags = rollout.applied_to(ApplyArguments("", b"", {}, remove_pod_network, skip_delete_hooks))
+    flags = ApplyArguments(
+        "", b"", {}, remove_pod_network, skip_delete_hooks, options.drain, options.bandwidth, options.ignored_checks
+    )
     if dry_run:
-        run(show(config, file, output, flags))
+        show(config, file, sources, output, options.applied_to(flags), bundles)
     else:
-        run(apply(config, file, timeout, output, flags))
+        apply(config, file, sources, timeout, output, options.applied_to(flags), bundles)

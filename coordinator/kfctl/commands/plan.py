@@ -6,7 +6,8 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.cli.options import Output, config_of, output_option
+from kfctl.cli.source_options import Sources, source_options
 
 MAX_UNKNOWN = 20
 
@@ -19,9 +20,10 @@ MAX_UNKNOWN = 20
     metavar="FILE",
     help="The cluster.yaml to compare with the cluster.",
 )
+@source_options
 @output_option
 @click.pass_context
-def command(context: click.Context, file: Path | None, output: Output) -> None:
+def command(context: click.Context, file: Path | None, sources: Sources, output: Output) -> None:
     """Show drift, or preview a changed cluster.yaml.
 
     Without --file, the command shows how each host and add-on differs from its desired state. With --file, it shows
@@ -46,7 +48,7 @@ def command(context: click.Context, file: Path | None, output: Output) -> None:
     if file is not None:
         from kfctl.actions.apply import show
 
-        if run(show(config_of(context), file, output)):
+        if show(config_of(context), file, sources, output):
             context.exit(CHANGES)
         return
     overview = call(

@@ -24,7 +24,7 @@ from kubefort_coordinator.util import off_loop
 class Steps:
     """A planner's result: `operations` as (kind, arguments), in order. See Plan for the other fields.
 
-    All kinds must be in one group of the concurrency table, because only the first is checked against that table.
+    Only the first kind is checked against the concurrency table. A later one waits for a conflicting operation.
     """
 
     operations: tuple[tuple[str, Document], ...]
@@ -67,7 +67,8 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
                 listed = (
                     PhaseState(each.name, each.title, host=each.host) for each in kind.phases(resolved, coordinator)
                 )
-                state = msgspec.structs.replace(state, phases=(*listed,), warnings=kind.warnings(resolved, coordinator))
+                warnings = (*kind.warnings(resolved, coordinator), *await kind.live_warnings(step, coordinator))
+                state = msgspec.structs.replace(state, phases=(*listed,), warnings=warnings)
             states.append(state)
         else:
             first = await off_loop.run(partial(runner.begin, name, step, dry_run=True))

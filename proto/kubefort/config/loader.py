@@ -26,6 +26,7 @@ __all__ = [
     "Problem",
     "explicit_settings",
     "load",
+    "overlay",
     "parse",
     "problems",
     "read",
@@ -90,7 +91,7 @@ def problems(
         if own_encryption and isinstance(source.data, dict) and "encryptionAtRest" not in source.data:
             file = msgspec.structs.replace(file, encryption_at_rest=False)
         checked = msgspec.structs.replace(file, kubernetes_version=stand_in or file.kubernetes_version)
-        found = validate(_overlay(current, checked, source.data) if current else checked.cluster("v1.36.0"), file.hosts)
+        found = validate(overlay(current, checked, source.data) if current else checked.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
         # A reference stands for a value that only the coordinator knows, and checks.
         found = [each for each in found if not is_stored(source.texts.get(each.path, ""))]
@@ -116,11 +117,13 @@ def _read_minor_version(source: strict_yaml.Source, current: Cluster | None) -> 
     return ""
 
 
-def _overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
+def overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
+    """Return the running cluster with the settings that the file sets."""
     given = {
         each.name: getattr(file, each.name) for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit
     }
     values = {name: value for name, value in given.items() if value or SETTINGS[name].change != "never"}
+    values["kubernetes_version"] = file.kubernetes_version or current.kubernetes_version
     components = dict(current.components)
     for name, keys in (explicit.get("components") or {}).items():
         own = (each.name for each in msgspec.structs.fields(ComponentSettings) if each.encode_name in keys)

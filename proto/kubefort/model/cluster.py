@@ -285,8 +285,9 @@ class Cluster(Document, frozen=True):
     kubefort.config.loader.ClusterFile.
     """
 
-    kubernetes_version: Annotated[str, Setting(public=True, hint="run `kfctl upgrade apply {}` instead")]
-    """Kubernetes version, such as `v1.36.7`, or `v1.36` for its newest patch. If empty, that of the newest bundle."""
+    kubernetes_version: Annotated[str, Setting("operation", public=True)]
+    """Kubernetes version, such as `v1.36.7`, or `v1.36` for its newest patch. If empty, that of the newest bundle.
+    `kfctl apply` [upgrades](../tasks/automation.md#upgrade-kubernetes) to a newer one."""
     name: Annotated[str, Setting(public=True)] = "kubernetes"
     """Cluster name in kubeconfigs."""
     domain: Annotated[str, Setting(public=True)] = "cluster.local"

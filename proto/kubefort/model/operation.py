@@ -161,19 +161,6 @@ class ConfigureArguments(RolloutOptions, frozen=True):
     kubelets: dict[str, HostKubelet] = {}
 
 
-class ApplyArguments(RolloutOptions, frozen=True):
-    """Make the cluster match a cluster.yaml. `name` is the path that the operator gave, for error messages.
-
-    `stored` maps each file that it names to the file's reference on the coordinator (see kubefort.model.host_files).
-    """
-
-    name: str
-    content: bytes
-    stored: dict[str, str] = {}
-    remove_pod_network: bool = False
-    skip_delete_hooks: tuple[str, ...] = ()
-
-
 class LoadBalancerArguments(RolloutOptions, frozen=True):
     """Change the load balancer of the API servers from `previous` to `to`.
 
@@ -268,6 +255,25 @@ class UpgradeArguments(RolloutOptions, frozen=True):
     rollback: bool = False
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
+
+
+class ApplyArguments(RolloutOptions, frozen=True):
+    """Make the cluster match a cluster.yaml. `name` is the path that the operator gave, for error messages.
+
+    `stored` maps each file that it names to the file's reference on the coordinator (see kubefort.model.host_files).
+    `drain`, `bandwidth` and `ignored_checks` apply to an upgrade. `awaited_bundles` are the versions that kfctl has yet
+    to add. While one is missing, the plan of an upgrade has only differences.
+    """
+
+    name: str
+    content: bytes
+    stored: dict[str, str] = {}
+    remove_pod_network: bool = False
+    skip_delete_hooks: tuple[str, ...] = ()
+    drain: DrainSettings = DrainSettings()
+    bandwidth: int = 0
+    ignored_checks: tuple[str, ...] = ()
+    awaited_bundles: tuple[str, ...] = ()
 
 
 UpgradableComponent = Literal["etcd", "kubelet", "containerd"]

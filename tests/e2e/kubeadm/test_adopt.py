@@ -78,6 +78,7 @@ def test_matching_components_are_not_restarted(operator: Operator) -> None:
     ended = sorted(each[:2] for each in before - processes(operator) if each[1] not in ("kubelet", "containerd"))
     assert ended == [("cp2", "kube-scheduler"), ("cp2", "pause")]
     checks.nothing_to_change(operator)
+    checks.view_changes_nothing(operator)
 
 
 def test_adopted_cluster_can_be_upgraded(operator: Operator) -> None:

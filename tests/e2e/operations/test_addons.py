@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.lab import Lab, artifacts, bundle
+from tests.support.cluster import checks
 from tests.support.cluster.operator import BUNDLE, Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -77,6 +78,7 @@ def apply_and_kill(operator: Operator, status: str) -> None:
     operator.retry("the operation ends", ended, 150)
     print(operator.kfctl("status"))
     operator.kfctl("plan", "-f", FILE)  # exits with 3 if anything is left to do
+    checks.view_changes_nothing(operator)
 
 
 def page(operator: Operator) -> str:

@@ -98,6 +98,7 @@ def test_settings_take_effect_and_are_undone(operator: Operator, proxy: tuple[st
     shown = operator.kfctl("apply", "-f", CLUSTER_FILE, "--yes")
     assert audited(operator) == {"configmaps"}
     operator.kfctl("plan", "-f", CLUSTER_FILE)
+    assert PASSWORD not in checks.view_changes_nothing(operator)
 
     push = ("ctr", "-n", "k8s.io", "images", "push", "--skip-verify", "--user", f"puller:{PASSWORD}")
     login = {"HTTPS_PROXY": url.replace("//", "//puller:EXAMPLE%20p%40ssword@")}

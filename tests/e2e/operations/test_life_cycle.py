@@ -91,6 +91,7 @@ def test_new_settings_cause_no_downtime(operator: Operator) -> None:
         running = json.loads(operator.kubectl("get", f"--raw=/api/v1/nodes/{host.name}/proxy/configz"))
         assert running["kubeletconfig"]["maxPods"] == 42
     operator.kfctl("plan", "-f", CLUSTER_FILE)  # exits with 3 if changes remain
+    checks.view_changes_nothing(operator)
 
 
 def test_conversion_causes_no_downtime_and_keeps_the_etcd_members(operator: Operator) -> None:

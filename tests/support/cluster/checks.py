@@ -221,6 +221,15 @@ def nothing_to_change(operator: Operator, timeout: float = 60.0) -> None:
     operator.retry("kfctl plan has nothing to change", nothing, timeout)
 
 
+def view_changes_nothing(operator: Operator) -> str:
+    """Check that the output of `kfctl config view` is valid and matches the cluster, and return it."""
+    path, text = "/root/view/cluster.yaml", operator.first.run("kfctl", "config", "view")
+    operator.first.write(path, text)
+    operator.kfctl("config", "validate", path)
+    operator.kfctl("plan", "-f", path)  # exits with 3 if there are changes
+    return text
+
+
 def cluster_works(operator: Operator, timeout: float = 400.0) -> None:
     """Check nodes, etcd, API servers, system pods, the pod network and the virtual IP. Requires `deploy_echo`."""
     nodes_ready(operator, timeout)

@@ -10,13 +10,20 @@ from kubefort.errors import KubefortError
 from kubefort.model import host_files
 from kubefort.model.cluster import RunMode
 from kubefort.model.document import Document
-from kubefort.model.operation import ApplyArguments, ConfigureArguments, ConvertArguments, RolloutOptions
+from kubefort.model.operation import (
+    ApplyArguments,
+    ConfigureArguments,
+    ConvertArguments,
+    RolloutOptions,
+    UpgradeArguments,
+)
 from kubefort.model.reboot import drain_settings
 
 from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
+from kubefort_coordinator.operations.apply import version
 from kubefort_coordinator.operations.ha import store
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, settings
 from kubefort_coordinator.operations.vip import service_pool
@@ -65,7 +72,17 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
         (name, arguments.applied_to(each) if isinstance(each, RolloutOptions) else each)
         for name, each in found.operations
     ]
-    _check(steps, coordinator)
+    if target := version.target(file.kubernetes_version, coordinator, arguments.awaited_bundles):
+        how = "finish the upgrade to" if target == cluster.kubernetes_version else f"{cluster.kubernetes_version} ->"
+        found.differences.insert(0, f"kubernetesVersion: {how} {target}")
+        if missing := ", ".join(each for each in arguments.awaited_bundles if not coordinator.bundles.has(each)):
+            warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {missing}")
+            return Steps((), tuple(found.differences), tuple(warnings))
+        options = UpgradeArguments(target, arguments.drain, False, arguments.bandwidth, arguments.ignored_checks)
+        steps = version.with_upgrades(
+            steps, arguments.applied_to(options), loader.overlay(cluster, file, named), coordinator
+        )
+    _check(steps, coordinator, target)
     if file.profile == "cis" != cluster.profile:
         warnings.append(
             "profile: cis rejects new privileged pods outside kube-system, including replacements of running pods; "
@@ -74,15 +91,20 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     return Steps(tuple(steps), tuple(found.differences), tuple(warnings))
 
 
-def _check(operations: list[tuple[str, Document]], coordinator: Coordinator) -> None:
-    """Check each operation now. Settings are validated with the run modes that the conversions before them leave."""
+def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, target: str) -> None:
+    """Check each operation now, except for the upgrades to `target`, which are checked already.
+
+    Settings are validated for that version, and with the run modes that the conversions before them leave.
+    """
     converted: dict[str, RunMode] = {}
-    for name, step in operations:
+    for name, step in (each for each in operations if not isinstance(each[1], UpgradeArguments)):
         arguments = _KINDS[name].resolve(step, coordinator)
         if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
             converted |= dict.fromkeys(arguments.components, arguments.to)
         elif isinstance(arguments, ConfigureArguments):
             arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)
+            settings.check(arguments, coordinator, target)
+            continue
         _KINDS[name].check(arguments, coordinator)
 
 
@@ -101,9 +123,10 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 
 
 def _identity(arguments: ApplyArguments) -> bytes:
-    """Return what makes two requests the same: cluster.yaml, the files that it names, and the rollout flags."""
-    options = repr(arguments.applied_to(RolloutOptions())).encode()  # JSON omits a default only if it was not given
-    return arguments.content + "".join(arguments.stored.values()).encode() + options
+    """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
+    flags = msgspec.structs.replace(arguments, name="", content=b"", stored={})
+    # JSON omits a default only if it was not given.
+    return arguments.content + "".join(arguments.stored.values()).encode() + repr(flags).encode()
 
 
 PLANNER = Planner(

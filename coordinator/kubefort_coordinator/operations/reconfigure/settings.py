@@ -145,13 +145,14 @@ def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     return msgspec.structs.replace(changed, cert_sans=(*cluster.cert_sans, *arguments.cert_sans))
 
 
-def check(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
-    """Raise InvalidInput if the settings are invalid, and Refused if a host is paused."""
+def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str = "") -> None:
+    """Raise InvalidInput if the settings are invalid in `version` (default: now), and Refused if a host is paused."""
     record = coordinator.records.require_bootstrapped_cluster()
     for name, each in arguments.nodes.items():
         labels.check(LabelArguments(name, each), coordinator)
     rollout.check(arguments, coordinator)
     changed = _changed(arguments, record.cluster)
+    changed = msgspec.structs.replace(changed, kubernetes_version=version or changed.kubernetes_version)
     planes = [host.address for host in coordinator.hosts.control_planes()]
     problems = [
         str(each) for each in (*validate(changed), *address_problems(changed, planes)) if each.severity == "error"

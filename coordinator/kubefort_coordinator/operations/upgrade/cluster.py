@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
@@ -112,8 +112,11 @@ def check_rollout(arguments: UpgradeArguments, coordinator: Coordinator) -> None
     rollout.check(arguments, coordinator)
 
 
-def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments."""
+def check(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None) -> None:
+    """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments.
+
+    `settings` are those that the cluster will have by then, if they are not the current ones.
+    """
     record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
     members = coordinator.hosts.members()
     check_rollout(arguments, coordinator)
@@ -135,17 +138,20 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         hint = "run `kfctl upgrade rollback` instead" if is_rollback else "run `kfctl upgrade plan` to list upgrades"
         raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
     restore_tool(coordinator)
-    check_bundle(arguments, coordinator)
+    check_bundle(arguments, coordinator, settings=settings)
 
 
-def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> None:
+def check_bundle(
+    arguments: UpgradeArguments, coordinator: Coordinator, old: str = "", settings: Cluster | None = None
+) -> None:
     """Raise Refused if the bundle is unsigned or incomplete, or its etcd cannot follow `old`'s (default: now)."""
     record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
-    coordinator.bundles.require_signed(arguments.version, record.cluster.trusted_keys)
+    cluster = settings or record.cluster
+    coordinator.bundles.require_signed(arguments.version, cluster.trusted_keys)
     for host in members:
         coordinator.bundles.get(arguments.version).require_architecture(host.name, host.facts.architecture)
     before, after = _etcd(arguments, coordinator, old)
-    version_overrides.require_etcd_flags(record.cluster, after)
+    version_overrides.require_etcd_flags(cluster, after)
     if blocker := version_overrides.etcd_blocker(before, after):
         raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", "see `kfctl upgrade component -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
@@ -156,10 +162,10 @@ def check_bundle(arguments: UpgradeArguments, coordinator: Coordinator, old: str
             f"bundle {arguments.version} is missing {', '.join(missing)}",
             "recreate it with `kfctl bundle create`, then run `kfctl bundle add DIRECTORY`",
         )
-    modes = [run_modes(record.cluster, host) for host in members]
+    modes = [run_modes(cluster, host) for host in members]
     units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
     coordinator.bundles.require_binaries(arguments.version, units)
-    require_image(in_version(record.cluster, arguments.version), artifacts)
+    require_image(in_version(cluster, arguments.version), artifacts)
     names = [each.name for each in record.cluster.all_addons]
     coordinator.bundles.require_addons(arguments.version, record.cluster.kubernetes_version, names)
 

@@ -8,6 +8,7 @@ from itertools import pairwise
 import msgspec
 from kubefort.errors import Refused
 from kubefort.kubeadm.upgrades import sort_key
+from kubefort.model.cluster import Cluster
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.versions import parse
 
@@ -22,7 +23,7 @@ def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished
 
     An `unfinished` upgrade is finished first. Raises Refused if a bundle is missing.
     """
-    hint = "add it with `kfctl bundle add DIRECTORY`"
+    hint = "add it with `kfctl bundle add DIRECTORY`; as root on the coordinator's host, kfctl downloads it"
     if target not in bundles:
         raise Refused(f"there is no bundle of {target}", hint)
     path = [unfinished] if unfinished and sort_key(parse(unfinished)) < sort_key(parse(target)) else []
@@ -34,18 +35,24 @@ def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished
     return [*path, target]
 
 
-def plan(arguments: UpgradeArguments, coordinator: Coordinator) -> Steps:
+def upgrades(
+    arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None
+) -> list[UpgradeArguments]:
     """Return one upgrade for each version of the path. Raises Refused if a later one is known to fail."""
     record = coordinator.records.require_bootstrapped_cluster()
     unfinished = record.upgrade.new if record.upgrade and not record.upgrade.done else ""
     bundles = [each.kubernetes_version for each in coordinator.bundles.all()]
     path = upgrade_path(record.cluster.kubernetes_version, arguments.version, bundles, unfinished)
-    upgrades = [msgspec.structs.replace(arguments, version=version) for version in path]
-    for before, upgrade in pairwise(upgrades):
+    found = [msgspec.structs.replace(arguments, version=version) for version in path]
+    for before, upgrade in pairwise(found):
         coordinator.bundles.restore_tool(before.version)  # each upgrade starts with a verified etcd snapshot
-        check_bundle(upgrade, coordinator, before.version)
+        check_bundle(upgrade, coordinator, before.version, settings)
         runtimes.require_for_upgrade(coordinator, upgrade.version, arguments.ignored_checks)
-    return Steps(tuple((OPERATION_TYPE.name, upgrade) for upgrade in upgrades))
+    return found
+
+
+def plan(arguments: UpgradeArguments, coordinator: Coordinator) -> Steps:
+    return Steps(tuple((OPERATION_TYPE.name, upgrade) for upgrade in upgrades(arguments, coordinator)))
 
 
 PLANNER = Planner("multi-minor-upgrade", UpgradeArguments, plan)

@@ -11,6 +11,7 @@ import pytest
 from kfctl.actions import apply, operators
 from kfctl.api import credentials
 from kfctl.api.client import Client, connect
+from kfctl.cli.source_options import Sources
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.cluster import S3, ComponentSettings, EtcdSnapshots, HostEntry, HostFile, Proxy, Registry
@@ -128,7 +129,7 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> N
     credentials.save(tmp_path / "kfctl.json", credentials.admitted(world.fleet_address, viewer))
     (tmp_path / "cluster.yaml").write_text("not even read as settings")
     with pytest.raises(Refused):
-        await apply.show(tmp_path / "kfctl.json", tmp_path / "cluster.yaml", "json")
+        await asyncio.to_thread(apply.show, tmp_path / "kfctl.json", tmp_path / "cluster.yaml", Sources(), "json")
 
 
 async def test_new_operator_keeps_the_private_key(world: World, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 import yaml
 from kfctl.api import credentials
 from kubefort.model import document
-from kubefort.model.cluster import HostEntry
+from kubefort.model.cluster import ComponentSettings, HostEntry
 from kubefort.model.operation import (
     ApplyArguments,
     ComponentUpgradeArguments,
@@ -33,10 +33,13 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.engine import queue
+from kubefort_coordinator.state.records import Attempt
+from msgspec.structs import replace
 
 from tests.support.coordinator.crash_injection import Killed
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running, arguments, serving
+from tests.support.coordinator.upgrade import pod
 from tests.support.coordinator.world import LONG
 
 pytestmark = pytest.mark.timeout(600)
@@ -269,3 +272,94 @@ async def test_the_view_follows_other_commands_and_applying_it_changes_nothing(c
     assert (data["hosts"][1]["runModes"], data["hosts"][1]["labels"]) == ({"kube-proxy": "docker"}, {"disk": "ssd"})
     for each in (text, as_json):
         assert await cluster.start_plan("apply", ApplyArguments("view", each.encode())) == Plan()
+
+
+def upgrading(version: str, **settings: Any) -> ApplyArguments:
+    return ApplyArguments("cluster.yaml", cluster_file(kubernetesVersion=version, **settings), gate=UPGRADE.gate)
+
+
+def flags(component: str, **extra_args: str) -> dict[str, Any]:
+    return {component: {"extraArgs": {name.replace("_", "-"): value for name, value in extra_args.items()}}}
+
+
+async def test_a_new_version_in_the_view_shows_the_plan_and_upgrades_through_each_minor(cluster: Cluster) -> None:
+    directory = cluster.running.world.directory
+    (directory / "cluster.yaml").write_text((await view(cluster)).replace(OLD, "v1.36"))
+    command = ("apply", "-f", "cluster.yaml", "--bundle", str(bundle(directory / MIDDLE, MIDDLE)), "-o", "json")
+    code, output = await finish(await cluster.kfctl(*command, "--dry-run"))
+    shown = json.loads(output[output.index("{") :])
+    assert (code, shown) == (
+        0,
+        {"changed": True, "differences": [f"kubernetesVersion: {OLD} -> {NEW}"], "operations": []},
+    )
+    assert not cluster.running.world.coordinator.bundles.has(MIDDLE)
+
+    code, output = await finish(await cluster.kfctl(*command))
+    plan, *_, result = (each for each in map(json.loads, output.splitlines()) if each["type"] != "note")
+    assert [(each["title"], bool(each["phases"])) for each in plan["operations"]] == [
+        (f"Upgrade to {each}", True) for each in (MIDDLE, NEW)
+    ]
+    assert (code, plan["type"], result["changed"]) == (0, "plan", True)
+    await cluster.assert_upgraded()
+
+    await cluster.add_bundle("v1.36.3")
+    code, output = await finish(await cluster.kfctl(*command))
+    assert (code, json.loads(output)["changed"]) == (0, False)
+    for version, hint in (
+        (MIDDLE, "rollback`, then"),
+        ("v1.35", "rollback`, then"),
+        (OLD, f"kubernetesVersion: {NEW}"),
+    ):
+        with pytest.raises(grpc.aio.AioRpcError, match=f"(?s)downgrades.*{hint}"):
+            await cluster.start_plan("apply", upgrading(version))
+
+
+async def test_the_same_file_resumes_a_failed_upgrade_and_then_changes_the_settings(cluster: Cluster) -> None:
+    await cluster.add_bundle(MIDDLE)
+    pods = cluster.running.fakes.kubernetes.pods
+    pods.append(pod("unmanaged", "w-1", owner=""))
+    request = upgrading(MIDDLE, components=flags("kube-scheduler", v="4"))
+    first = await cluster.start_plan("apply", request)
+    assert ([each.kind for each in first.operations], await cluster.stopped()) == (
+        ["upgrade", "configure"],
+        ["failed", "queued"],
+    )
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl upgrade rollback"):
+        await cluster.start_plan("apply", upgrading(OLD))
+    pods.clear()
+    second = await cluster.start_plan("apply", request)
+    assert (second.operations[0].id, await cluster.stopped()) == (first.operations[0].id, ["succeeded"] * 2)
+    assert await cluster.start_plan("apply", request) == Plan()
+
+
+async def test_settings_are_checked_for_the_new_version_and_go_first_if_the_upgrade_needs_them(
+    cluster: Cluster,
+) -> None:
+    async def kinds(version: str, components: dict[str, Any]) -> list[str]:
+        plan = await cluster.start_plan("apply", upgrading(version, components=components), dry_run=True)
+        return [each.kind for each in plan.operations]
+
+    coordinator, new_only = cluster.running.world.coordinator, flags("kube-apiserver", emulated_version="1.31")
+    await cluster.add_bundle("v1.30.1")
+    await cluster.add_bundle("v1.31.1")
+    await cluster.add_bundle("v1.30.2", etcd="3.7.0")
+    old_only = ComponentSettings(extra_args={"experimental-watch-progress-notify-interval": "5s"})
+    settings = replace(
+        coordinator.records.require_cluster().cluster, kubernetes_version="v1.30.1", components={"etcd": old_only}
+    )
+    coordinator.publisher.update_cluster(cluster=settings)
+
+    assert await kinds("v1.31.1", new_only | {"etcd": {"runMode": "systemd"}}) == ["convert", "upgrade", "configure"]
+    assert await kinds("v1.30.2", flags("etcd")) == ["configure", "upgrade"]
+    for version, components, reason in (
+        ("v1.30.1", new_only, "needs Kubernetes 1.31"),
+        ("v1.31.1", flags("kube-apiserver", cloud_provider_gce_l7lb_src_cidrs="10.0.0.0/8"), "does not support"),
+        ("v1.30.2", flags("kube-scheduler", v="4"), "etcd 3.7.0 does not start"),
+        ("v1.31.2", {}, "no bundle"),
+    ):
+        with pytest.raises(grpc.aio.AioRpcError, match=reason):
+            await kinds(version, components)
+
+    coordinator.publisher.update_host("cp-1", attempt=Attempt("upgrade", failure="kube-scheduler exited"))
+    assert await kinds("v1.31.1", flags("kube-scheduler", v="4")) == ["configure", "upgrade"]
+    assert await kinds("v1.31.1", new_only) == ["upgrade", "configure"]

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
+from kfctl.actions import upgrade_target
 from kubefort.model import document
+from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ApplyArguments, Plan
+from kubefort.model.overview import Overview
+from kubefort.system import paths
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
@@ -58,3 +63,33 @@ def test_apply_prints_the_warnings_of_the_first_operation_once(kfctl: Kfctl, fak
 def test_resuming_a_queued_operation_prints_the_warnings_it_starts_with(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation(phases=()), operation("succeeded", warnings=("API downtime",))]
     assert kfctl("operation", "resume", "op-1").stdout.count("API downtime") == 1
+
+
+def test_a_new_version_is_downloaded_after_the_file_was_checked_and_never_in_a_dry_run(
+    kfctl: Kfctl, fake: FakeCoordinator, file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    downloads = []
+
+    def download(config: Path, target: upgrade_target.Target, *_: object) -> None:
+        downloads.append((target.downloads, target.cluster.load_balancer, len(fake.requests("StartPlan"))))
+
+    monkeypatch.setattr(upgrade_target, "download", download)
+    monkeypatch.setattr(paths, "COORDINATOR", tmp_path)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    Path(file).write_bytes(CONTENT + b"kubernetesVersion: v1.36.9\nloadBalancer: nginx\n")
+    fake.overview = Overview("0.1.0", 1.0, Cluster("v1.36.2"))
+    fake.plan = Plan(differences=("kubernetesVersion: v1.36.2 -> v1.36.9",))
+    assert (kfctl("plan", "-f", file).exit_code, downloads) == (3, [])
+
+    fake.plan, fake.states = Plan((operation(title="Upgrade"),), fake.plan.differences), [operation("succeeded")]
+    done = kfctl("apply", "-f", file, "--delete-emptydir-data")
+    assert (done.exit_code, downloads) == (0, [(("v1.36.9",), "nginx", 2)])
+    assert done.stdout.startswith("kubernetesVersion: v1.36.2 -> v1.36.9\n\nUpgrade:")
+    sent = [(each.dry_run, document.decode(each.arguments, ApplyArguments, "")) for each in fake.requests("StartPlan")]
+    assert [(dry, bool(each.awaited_bundles)) for dry, each in sent] == [
+        (True, True),
+        (True, True),
+        (True, False),
+        (False, False),
+    ]
+    assert sent[-1][1].drain.delete_emptydir_data

@@ -158,7 +158,6 @@ def test_previous_file_reverts_an_interrupted_change() -> None:
             {"podSubnets": ["10.9.0.0/16"]},
             'podSubnets from ["10.244.0.0/16"] to ["10.9.0.0/16"]',
         ),
-        ({"kubernetesVersion": "v1.37.0"}, "`kfctl upgrade apply v1.37.0`"),
         ({"endpoint": "api.example:6443"}, "`kfctl load-balancer set external --endpoint api.example:6443`"),
         ({"vip": None}, "change vip "),
         ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm from ECDSA-P256 to RSA-2048"),
