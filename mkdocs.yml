@@ -77,6 +77,7 @@ nav:
       - tasks/certificates.md
       - tasks/external-ca-etcd.md
       - tasks/three-coordinators.md
+      - tasks/user-access.md
       - tasks/operators-and-tokens.md
       - tasks/audit.md
       - tasks/monitoring.md

@@ -19,7 +19,7 @@ SECTIONS = {
         "join": "Join this host to a cluster.",
         "adopt": "Take over a cluster that kubeadm created.",
         "token": "Manage join tokens.",
-        "kubeconfig": "Generate an administrator kubeconfig.",
+        "kubeconfig": "Generate a kubeconfig for an administrator or a user.",
         "config": "Create, view and validate cluster.yaml files.",
         "bundle": "Manage bundles of Kubernetes binaries and images.",
     },

@@ -7,43 +7,59 @@ from pathlib import Path
 
 import yaml
 from kubefort.config import kubectl_yaml
+from kubefort.errors import InvalidInput
 from kubefort.pki import identity
 
 from kfctl.api.client import connect
+from kfctl.output.formatting import clock
 
-USER = "kubernetes-admin"
+ADMIN = "kubernetes-admin"
 
 
-def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> str:
+def render(cluster: str, server: str, ca: str, certificate: str, key: str, user: str = ADMIN) -> str:
     """Render a kubeconfig in the format of kubeadm's admin.conf. `ca`, `certificate` and `key` are PEM."""
 
     def data(pem: str) -> str:
         return base64.b64encode(pem.encode()).decode()
 
-    context = f"{USER}@{cluster}"
+    context = f"{user}@{cluster}"
     document = {
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{"name": cluster, "cluster": {"certificate-authority-data": data(ca), "server": server}}],
-        "contexts": [{"name": context, "context": {"cluster": cluster, "user": USER}}],
+        "contexts": [{"name": context, "context": {"cluster": cluster, "user": user}}],
         "current-context": context,
         "preferences": {},
-        "users": [{"name": USER, "user": {"client-certificate-data": data(certificate), "client-key-data": data(key)}}],
+        "users": [{"name": user, "user": {"client-certificate-data": data(certificate), "client-key-data": data(key)}}],
     }
     return kubectl_yaml.dump(document, sort_keys=False)
 
 
-def cas(kubeconfig: bytes) -> list[str]:
-    """Return the CA data of each cluster in a kubeconfig, or an empty list if the input is not a kubeconfig."""
+def _user(certificate: str) -> str:
+    return identity.subject_names(identity.load_certificate(certificate))[1]
+
+
+def access(kubeconfig: bytes) -> tuple[list[str], list[str]] | None:
+    """Return a kubeconfig's CAs and the names in its client certificates, or None if the input has another form."""
     try:
-        return [each["cluster"]["certificate-authority-data"] for each in yaml.safe_load(kubeconfig)["clusters"]]
-    except (yaml.YAMLError, TypeError, KeyError):
-        return []
+        document = yaml.safe_load(kubeconfig)
+        cas = [each["cluster"]["certificate-authority-data"] for each in document["clusters"]]
+        certificates = [base64.b64decode(each["user"]["client-certificate-data"]) for each in document["users"]]
+        return cas, [_user(each.decode()) for each in certificates]
+    except (yaml.YAMLError, TypeError, KeyError, ValueError, InvalidInput):
+        return None
 
 
-async def issue(config: Path) -> str:
-    """Generate a key, get a certificate for it from the coordinator, and return the kubeconfig."""
+async def issue(config: Path, user: str | None, groups: tuple[str, ...], lifetime_s: float) -> tuple[str, str]:
+    """Generate a key, and get a certificate for it from the coordinator. Return the kubeconfig and a line about it.
+
+    Without `user`, the certificate is the administrator's. A lifetime of 0 selects the default.
+    """
     key = identity.new_key()
     async with connect(config) as client:
-        answer = await client.kubeconfig(identity.new_csr(key, USER))
-    return render(answer.cluster_name or "kubernetes", answer.server, answer.ca, answer.certificate, key)
+        answer = await client.kubeconfig(identity.new_csr(key, ADMIN), user, groups, lifetime_s)
+    name, expires = _user(answer.certificate), identity.not_after(answer.certificate)
+    summary = f"the certificate of {name} is valid until {clock(expires)}"
+    if expires >= identity.not_after(answer.ca):
+        summary += ", when the CA expires"
+    return render(answer.cluster_name or "kubernetes", answer.server, answer.ca, answer.certificate, key, name), summary

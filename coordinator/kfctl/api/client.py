@@ -325,8 +325,10 @@ class Client:
         answer = await self._call(FleetServiceStub(self._channel).RenewIdentity(request, timeout=REQUEST_TIMEOUT_S))
         return answer.certificate
 
-    async def kubeconfig(self, csr: str) -> wire.IssueKubeconfigResponse:
-        request = wire.IssueKubeconfigRequest(csr=csr)
+    async def kubeconfig(
+        self, csr: str, user: str | None, groups: tuple[str, ...], lifetime_s: float
+    ) -> wire.IssueKubeconfigResponse:
+        request = wire.IssueKubeconfigRequest(csr=csr, user=user, groups=groups, lifetime_s=lifetime_s)
         return await self._call(self._stub.IssueKubeconfig(request, timeout=REQUEST_TIMEOUT_S))
 
 

@@ -1,4 +1,4 @@
-"""kfctl kubeconfig: generate an administrator kubeconfig."""
+"""kfctl kubeconfig: generate a kubeconfig for an administrator or a user."""
 
 from __future__ import annotations
 
@@ -6,43 +6,65 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import config_of, run
+from kfctl.cli.options import DURATION, config_of, run
 
 
 @click.command()
+@click.option("--user", metavar="NAME", help="Kubernetes user name. By default, the kubeconfig is an administrator's.")
+@click.option("--group", "groups", multiple=True, metavar="NAME", help="Group of the user. Can be repeated.")
+@click.option(
+    "--ttl",
+    type=DURATION,
+    help="How long the certificate is valid: at most 365d, and no longer than the CA. The default is 8h with --user, "
+    "and 365d without.",
+)
 @click.option(
     "--output-file",
     "file",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
     help="Write the kubeconfig to this file, with mode 0600. An existing file is overwritten only if it is "
-    "a kubeconfig for this cluster alone, with the same CA.",
+    "a kubeconfig for this cluster and user alone, with the same CA.",
 )
 @click.pass_context
-def command(context: click.Context, file: Path | None) -> None:
-    """Generate an administrator kubeconfig.
+def command(
+    context: click.Context, user: str | None, groups: tuple[str, ...], ttl: float | None, file: Path | None
+) -> None:
+    """Generate a kubeconfig for an administrator or a user.
 
     kfctl generates a private key on this machine and asks the coordinator to sign a client certificate for it. The key
-    never leaves this machine. By default, the kubeconfig is printed to standard output.
+    is only in the kubeconfig, which is printed to standard output by default. The command needs the role admin, and is
+    recorded in `kfctl audit`.
+
+    A user has no rights until you bind a role to the user or a group, as in `kubectl create rolebinding developers
+    --namespace shop --clusterrole edit --group developers`. Names that belong to the cluster, such as system:masters,
+    are refused. Kubernetes cannot revoke a certificate, so keep --ttl short. To end a user's access earlier, delete the
+    role bindings.
 
     \b
     Examples:
       # Set up kubectl for the current user
       kfctl kubeconfig --output-file ~/.kube/config
+      # Give alice the rights of the group developers for 8 hours
+      kfctl kubeconfig --user alice --group developers --ttl 8h --output-file alice.conf
     """
     from kubefort.errors import Refused
     from kubefort.system import files
 
-    from kfctl.actions.kubeconfig import cas, issue
+    from kfctl.actions.kubeconfig import access, issue
 
-    content = run(issue(config_of(context)))
+    if groups and user is None:
+        raise click.UsageError("--group requires --user")
+    content, summary = run(issue(config_of(context), user, groups, ttl or 0.0))
     if file is None:
         click.echo(content, nl=False)
+        click.echo(summary, err=True)
         return
-    if file.exists() and cas(file.read_bytes()) != cas(content.encode()):
+    if file.exists() and access(file.read_bytes()) != access(content.encode()):
         raise Refused(
-            f"cannot overwrite {file}: it is not a kubeconfig for this cluster alone",
+            f"cannot overwrite {file}: it is not a kubeconfig for this cluster and user alone",
             "move the file away, or pass another path to --output-file",
         )
     files.write(file.absolute(), content, 0o600)
+    click.echo(summary, err=True)
     click.echo(f"wrote {file}; to use it, run: export KUBECONFIG={file.absolute()}", err=True)

@@ -12,6 +12,7 @@ from kubefort.model.access import AuditEntry, Outcome
 from kubefort.model.operation import GateSettings, OperationState, Plan
 from kubefort.model.text import printable
 from kubefort.pki import identity
+from kubefort.v1.control_pb2 import IssueKubeconfigRequest, IssueKubeconfigResponse
 from msgspec.structs import replace
 
 from kubefort_coordinator.api.access import ACCESS
@@ -169,6 +170,8 @@ class Auditor:
 def describe_request(request: Any) -> dict[str, str]:
     """Return the details of a request for the audit log."""
     details = {name: printable(str(value), _LIMIT) for name in _PUBLIC_FIELDS if (value := getattr(request, name, ""))}
+    if isinstance(request, IssueKubeconfigRequest) and (request.user or request.groups):
+        details |= {"subject": printable(request.user, _LIMIT), "groups": printable(",".join(request.groups), _LIMIT)}
     if token := getattr(request, "token", ""):
         details["token"] = _token_id(token)
     with contextlib.suppress(InvalidInput):
@@ -196,6 +199,9 @@ def describe_response(response: Any) -> dict[str, str]:
     if pem := getattr(response, "certificate", ""):
         certificate = identity.load_certificate(pem)
         details |= {"subject": identity.subject_names(certificate)[1], "serial": f"{certificate.serial_number:x}"}
+        if isinstance(response, IssueKubeconfigResponse):
+            details["groups"] = ",".join(identity.organizations(certificate))
+            details["expires"] = f"{certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}"
     if version := getattr(response, "kubernetes_version", ""):
         details["version"] = version
     return details

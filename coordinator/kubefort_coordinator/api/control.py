@@ -14,12 +14,13 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
 from kubefort.model import document, support
-from kubefort.model.access import TOKEN_LIFETIME_S
+from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
 from kubefort.model.overview import Overview
 from kubefort.pki import identity
+from kubefort.pki.ca import CERTIFICATE_LIFETIME
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
@@ -34,7 +35,7 @@ from kubefort_coordinator.engine import planner
 from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.registry import PLANNERS
-from kubefort_coordinator.pki import operators
+from kubefort_coordinator.pki import operators, users
 from kubefort_coordinator.state.records import OperatorRecord
 from kubefort_coordinator.util import memory, off_loop
 
@@ -230,12 +231,18 @@ class Control(ControlServiceServicer):
         control_planes = coordinator.hosts.control_planes()
         if not control_planes or not cluster.endpoint:
             raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to finish")
-        wanted = certificate("admin.conf", cluster, node_of(cluster, control_planes[0]))
-        if wanted is None:
+        if request.HasField("user") or request.groups:
+            users.check(request.user, request.groups)
+            user, groups, default_s = request.user, tuple(dict.fromkeys(request.groups)), USER_LIFETIME_S
+        elif admin := certificate("admin.conf", cluster, node_of(cluster, control_planes[0])):
+            user, groups, default_s = admin.common_name, admin.organizations, CERTIFICATE_LIFETIME.total_seconds()
+        else:
             raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
         ca = coordinator.credentials.ca("kubernetes")
         return wire.IssueKubeconfigResponse(
-            certificate=ca.sign(request.csr, wanted.common_name, wanted.organizations),
+            certificate=ca.sign(
+                request.csr, user, groups, lifetime=users.lifetime(request.lifetime_s or default_s, ca)
+            ),
             ca=ca.certificate,
             server=f"https://{cluster.endpoint}",
             cluster_name=cluster.name,

@@ -74,6 +74,7 @@ _LISTED = {
 _SIGNERS = ("kubelet-client", "kubelet-serving", "kube-apiserver-client", "legacy-unknown")
 _AUTHORIZERS = {"Webhook": "authorization-webhook-config-file", "ABAC": "authorization-policy-file"}
 _MODES = ("AlwaysAllow", "AlwaysDeny", "Node", "RBAC", *_AUTHORIZERS)
+_AUTHENTICATION_SINCE = {"apiserver.config.k8s.io/v1beta1": 30, "apiserver.config.k8s.io/v1": 34}
 _MASKS = {"node-cidr-mask-size": "", "node-cidr-mask-size-ipv4": "24", "node-cidr-mask-size-ipv6": "64"}
 
 
@@ -227,7 +228,7 @@ def _api_server(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
         yield "anonymous-auth", f"{reason}; use authentication-config to allow anonymous requests to only these paths"
     path = settings.flag("authentication-config")
     for content in (each.content for each in cluster.files if each.path == path and each.content is not None):
-        yield from anonymous_findings(cluster, path, content)
+        yield from authentication_findings(cluster, path, content)
     if cluster.encryption_at_rest:
         if "encryption-provider-config" in settings.extra_args:
             yield "encryption-provider-config", "cannot be combined with encryptionAtRest, which sets this flag"
@@ -249,13 +250,25 @@ def _api_server(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
             yield "service-node-port-range", f'"{ports}" must be a range of ports such as 30000-32767'
 
 
-def anonymous_findings(cluster: Cluster, path: str, content: bytes | str) -> Iterator[Finding]:
-    """Check that the authentication configuration at `path` allows the health checks."""
+def authentication_findings(cluster: Cluster, path: str, content: bytes | str) -> Iterator[Finding]:
+    """Check the authentication configuration at `path` for common mistakes that make the API server exit or fail."""
     try:
         document = parse(content, path).data
     except InvalidInput:
         return  # the API server accepts more of YAML, such as aliases
-    anonymous = document.get("anonymous") if isinstance(document, dict) else None
+    if not isinstance(document, dict):
+        return
+    since = _AUTHENTICATION_SINCE.get(str(document.get("apiVersion")), 0)
+    if (version := re.match(r"v1\.(\d{1,3})\b", cluster.kubernetes_version)) and int(version[1]) < since:
+        instead = "write apiserver.config.k8s.io/v1beta1" if int(version[1]) >= 30 else "use the oidc-* flags"
+        yield "authentication-config", f"{document['apiVersion']} requires Kubernetes v1.{since} or newer; {instead}"
+    for number, each in enumerate(jwt if isinstance(jwt := document.get("jwt"), list) else ()):
+        if isinstance(each, dict) and isinstance(issuer := each.get("issuer"), dict):
+            if not str(issuer.get("url")).startswith("https://"):
+                yield "authentication-config", f"jwt[{number}].issuer.url must start with https://"
+            if (ca := issuer.get("certificateAuthority")) and "-----END CERTIFICATE-----" not in str(ca):
+                yield "authentication-config", f"jwt[{number}].issuer.certificateAuthority must be a PEM certificate"
+    anonymous = document.get("anonymous")
     if not isinstance(anonymous, dict):
         return
     conditions = anonymous.get("conditions") or [{"path": each} for each in HEALTH_PATHS]

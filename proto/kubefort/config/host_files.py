@@ -8,7 +8,9 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-from kubefort.config.components import anonymous_findings
+from msgspec.structs import replace
+
+from kubefort.config.components import authentication_findings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model import host_files
@@ -129,7 +131,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     """Return the content of each file that the settings name, by name. Relative names start at `directory`.
 
     Raises InvalidInput if a file is unreadable or too large, a CA file has no certificate, a password is empty, or an
-    authentication configuration denies the health checks. `current` is the running cluster, if there is one.
+    authentication configuration has a mistake. `current` is the running cluster, if there is one.
     """
     found = {name: _read(directory / name) for name in host_files.sources(cluster) if not host_files.is_stored(name)}
     for name in (each.ca_file for each in cluster.registries.values() if each.ca_file in found):
@@ -144,10 +146,11 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
         if not found[name].strip():
             raise InvalidInput(f"{directory / name} is empty", "write the password to this file")
     flagged = cluster if cluster.component("kube-apiserver").extra_args else current or cluster
+    flagged = replace(flagged, kubernetes_version=(current or cluster).kubernetes_version)
     path = flagged.component("kube-apiserver").flag("authentication-config")
     for name in (each.source for each in cluster.files if each.path == path and each.source in found):
-        if findings := [f"--{flag} {message}" for flag, message in anonymous_findings(flagged, path, found[name])]:
-            raise InvalidInput(f"{directory / name}: {'; '.join(findings)}", "edit the field anonymous in this file")
+        if findings := [f"--{flag} {text}" for flag, text in authentication_findings(flagged, path, found[name])]:
+            raise InvalidInput(f"{directory / name}: {'; '.join(findings)}", "edit this file")
     return found
 
 

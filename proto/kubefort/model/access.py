@@ -1,4 +1,4 @@
-"""The roles of operators, the lifetime of join tokens, and the entries of the audit log."""
+"""The roles of operators, the lifetimes of credentials, and the entries of the audit log."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ ROLES: tuple[OperatorRole, ...] = get_args(OperatorRole)
 
 TOKEN_LIFETIME_S = 24 * 3600.0
 """The default lifetime of a join token."""
+
+USER_LIFETIME_S = 8 * 3600.0
+"""The default lifetime of the certificate in a user's kubeconfig."""
 
 Outcome = Literal["succeeded", "refused", "failed", "unknown"]
 

@@ -120,6 +120,13 @@ def subject_names(holder: Certificate | CertificateSigningRequest) -> tuple[str,
     return organization, common_name
 
 
+def organizations(certificate: Certificate) -> list[str]:
+    """Return all organizations of the subject. Kubernetes reads them as the user's groups."""
+    from cryptography.x509.oid import NameOID
+
+    return [str(each.value) for each in certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)]
+
+
 def certificate_hash(certificate: str) -> str:
     """Return the hash of a PEM certificate's public key, as used by --ca-cert-hash."""
     return public_key_hash(load_certificate(certificate))

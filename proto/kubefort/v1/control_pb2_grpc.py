@@ -291,7 +291,7 @@ class ControlServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def IssueKubeconfig(self, request, context):
-        """Issue an admin kubeconfig with a certificate for the caller's key.
+        """Issue a Kubernetes client certificate for the caller's key, with what else a kubeconfig needs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

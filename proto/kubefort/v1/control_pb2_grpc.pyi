@@ -68,7 +68,7 @@ class ControlServiceStub:
     PauseHost: _grpc.UnaryUnaryMultiCallable[_control_pb2.PauseHostRequest, _control_pb2.PauseHostResponse]
     """Stop a host's agent from making changes for some time. Returns when the agent has acknowledged the pause."""
     IssueKubeconfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.IssueKubeconfigRequest, _control_pb2.IssueKubeconfigResponse]
-    """Issue an admin kubeconfig with a certificate for the caller's key."""
+    """Issue a Kubernetes client certificate for the caller's key, with what else a kubeconfig needs."""
     GetClusterFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetClusterFileRequest, _control_pb2.GetClusterFileResponse]
     """Return the running cluster as a cluster.yaml, with references in place of secrets."""
     StoreFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]
@@ -117,7 +117,7 @@ class ControlServiceAsyncStub(ControlServiceStub):
     PauseHost: _aio.UnaryUnaryMultiCallable[_control_pb2.PauseHostRequest, _control_pb2.PauseHostResponse]  # type: ignore[assignment]
     """Stop a host's agent from making changes for some time. Returns when the agent has acknowledged the pause."""
     IssueKubeconfig: _aio.UnaryUnaryMultiCallable[_control_pb2.IssueKubeconfigRequest, _control_pb2.IssueKubeconfigResponse]  # type: ignore[assignment]
-    """Issue an admin kubeconfig with a certificate for the caller's key."""
+    """Issue a Kubernetes client certificate for the caller's key, with what else a kubeconfig needs."""
     GetClusterFile: _aio.UnaryUnaryMultiCallable[_control_pb2.GetClusterFileRequest, _control_pb2.GetClusterFileResponse]  # type: ignore[assignment]
     """Return the running cluster as a cluster.yaml, with references in place of secrets."""
     StoreFile: _aio.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]  # type: ignore[assignment]
@@ -283,7 +283,7 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.IssueKubeconfigRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.IssueKubeconfigResponse, _abc.Awaitable[_control_pb2.IssueKubeconfigResponse]]:
-        """Issue an admin kubeconfig with a certificate for the caller's key."""
+        """Issue a Kubernetes client certificate for the caller's key, with what else a kubeconfig needs."""
 
     @_abc_1.abstractmethod
     def GetClusterFile(

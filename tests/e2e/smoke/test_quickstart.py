@@ -60,6 +60,11 @@ def test_kubeadm_reads_the_certificates(operator: Operator) -> None:
     assert "MISSING" not in output.upper()
 
 
+def test_a_user_gets_a_kubeconfig(operator: Operator) -> None:
+    operator.first.run("kfctl", "kubeconfig", "--user=alice", "--group=developers", "--output-file=/root/alice.conf")
+    assert "developers" in operator.first.run("kubectl", "--kubeconfig=/root/alice.conf", "auth", "whoami")
+
+
 def test_vip_fails_over_quickly_after_power_cut(operator: Operator) -> None:
     outage = vip_failover.survive(operator)
     assert outage < 5, "the limit allows for a busy machine; the demo and the benchmarks measure the actual outage"

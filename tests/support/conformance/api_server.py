@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,11 +33,13 @@ class ApiServer:
 
 
 @contextlib.asynccontextmanager
-async def api_server(directory: Path, version: str, *flags: str) -> AsyncIterator[ApiServer]:
-    """Run a kube-apiserver of this version for the duration of the block."""
+async def api_server(
+    directory: Path, version: str, *flags: str, client_ca: str = "", environment: Sequence[tuple[str, str]] = ()
+) -> AsyncIterator[ApiServer]:
+    """Run a kube-apiserver of this version for the duration of the block. It also trusts `client_ca` (PEM)."""
     binaries = fetch_binaries(version)
     ca = CertificateAuthority("kubernetes")
-    (directory / "ca.crt").write_bytes(ca.certificate)
+    (directory / "ca.crt").write_bytes(ca.certificate + client_ca.encode())
     ca.issue("etcd").write(directory, "etcd")
     ca.issue("kube-apiserver").write(directory, "server")
     ca.issue("sa").write(directory, "sa")
@@ -46,6 +48,8 @@ async def api_server(directory: Path, version: str, *flags: str) -> AsyncIterato
         binaries / "etcd", "e", directory, client_port, peer_port, f"e=https://127.0.0.1:{peer_port}", "new"
     )
     argv = [
+        "env",
+        *(f"{name}={value}" for name, value in environment),
         str(binaries / "kube-apiserver"),
         "--bind-address=127.0.0.1",
         f"--secure-port={port}",

@@ -47,14 +47,15 @@ class CertificateAuthority:
     def pair(self) -> Pair:
         return Pair(self.certificate, _pem(self._key))
 
-    def issue(self, common_name: str, organization: str = "") -> Pair:
-        """Issue a leaf certificate that is valid for one day."""
+    def issue(self, common_name: str, organization: str = "", names: tuple[str, ...] = ()) -> Pair:
+        """Issue a leaf certificate that is valid for one day. `names` are additional DNS names."""
         key = ec.generate_private_key(ec.SECP256R1())
-        names = [x509.DNSName("localhost"), *(x509.IPAddress(ipaddress.ip_address(a)) for a in ("127.0.0.1", "::1"))]
+        addresses = (x509.IPAddress(ipaddress.ip_address(a)) for a in ("127.0.0.1", "::1"))
+        sans = [*map(x509.DNSName, ("localhost", *names)), *addresses]
         usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         certificate = (
             _builder(_name(common_name, organization), self._name, key.public_key())
-            .add_extension(x509.SubjectAlternativeName(names), critical=False)
+            .add_extension(x509.SubjectAlternativeName(sans), critical=False)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .sign(self._key, hashes.SHA256())
         )

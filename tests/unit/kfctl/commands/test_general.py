@@ -253,6 +253,12 @@ def test_kubeconfig_has_certificate_and_locally_generated_key(
     assert "PRIVATE KEY" not in str(fake.requests("IssueKubeconfig")[0])
 
 
+def test_kubeconfig_for_a_user_never_becomes_the_administrators(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    assert kfctl("kubeconfig", "--group", "developers").exit_code == 2
+    kfctl("kubeconfig", "--user", "")  # as from an unset shell variable
+    assert [each.HasField("user") for each in fake.requests("IssueKubeconfig")] == [True]
+
+
 def test_kubeconfig_does_not_overwrite_unrelated_file(kfctl: Kfctl, tmp_path: Path) -> None:
     target = tmp_path / "notes.txt"
     target.write_text("precious")

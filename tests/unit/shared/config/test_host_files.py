@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,26 @@ def test_authentication_configuration_must_allow_the_health_checks(tmp_path: Pat
     for cluster, current in ((whole, None), (only_files, whole)):
         with pytest.raises(InvalidInput):
             host_files.read(cluster, tmp_path, current)
+
+
+@pytest.mark.parametrize(
+    ("version", "content", "valid"),
+    [
+        ("v1.34.0", "apiVersion: apiserver.config.k8s.io/v1", True),
+        ("v1.33.4", "apiVersion: apiserver.config.k8s.io/v1", False),
+        ("v1.29.4", "apiVersion: apiserver.config.k8s.io/v1beta1", False),
+        ("v1.34.0", "jwt: [issuer: {url: 'https://a'}]", True),
+        ("v1.34.0", "jwt: [issuer: {url: 'http://a'}]", False),
+        ("v1.34.0", "jwt: [issuer: {url: 'https://a', certificateAuthority: /etc/ca.crt}]", False),
+    ],
+)
+def test_authentication_configuration_must_let_the_api_server_start(
+    version: str, content: str, valid: bool, tmp_path: Path
+) -> None:
+    flags = {"kube-apiserver": ComponentSettings(extra_args={"authentication-config": "/etc/a"})}
+    (tmp_path / "a").write_text(content)
+    with contextlib.nullcontext() if valid else pytest.raises(InvalidInput):
+        host_files.read(Cluster("", components=flags, files=(HostFile("/etc/a", "a"),)), tmp_path, Cluster(version))
 
 
 @pytest.mark.parametrize("mirrored", ["docker.io", "_default"])
