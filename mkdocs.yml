@@ -50,6 +50,7 @@ nav:
       - tasks/containerd.md
       - tasks/adopt-kubeadm.md
       - tasks/small-clusters.md
+      - tasks/grow.md
       - tasks/add-nodes.md
       - tasks/unattended-joins.md
       - tasks/remove-nodes.md

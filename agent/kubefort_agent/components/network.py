@@ -33,10 +33,9 @@ def routes(context: Context) -> Iterator[Resource]:
 def virtual_ip(context: Context) -> Iterator[Resource]:
     """Yield the keys, the configuration and the unit of kubefort-vip. Each needs the ones before it."""
     spec = context.spec
-    api = spec.cluster.vip if spec.reaches("node") and spec.is_control_plane else None
-    if api is not None:
+    if spec.vips and spec.reaches("node"):
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
-        yield VipConfig(spec, api)
+        yield VipConfig(spec, spec.vips[0])
         yield _unit(context)
     # After the unit of the API's address, so that no failure here can keep that from starting.
     yield from service_addresses(context)
@@ -48,7 +47,7 @@ def service_addresses(context: Context) -> Iterator[Resource]:
     if holds_service_addresses(spec):
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in service_keys(spec))
         yield ServicesConfig(spec)
-        if spec.cluster.vip is None or not spec.is_control_plane:
+        if not spec.vips:
             yield _unit(context)
 
 

@@ -22,7 +22,7 @@ from kubefort_agent.host.interfaces import interface_of, on_subnet_of
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
-from kubefort_agent.resources.undo import Undo
+from kubefort_agent.resources.undo import LeaveVipGroup, Undo
 from kubefort_agent.resources.undo_files import RestoreFile
 
 HIGHEST_PRIORITY = 254
@@ -63,11 +63,13 @@ def vip_file(
     rank = order.index(spec.node.name)
     peers = tuple(node.address for node in control_planes if node.name != spec.node.name)
     length = "128" if ":" in vip.address else "32"
+    addresses = sorted({each.address for each in (vip, *spec.other_vips)})
     return vipfile.VipFile(
         interface=interface,
         vrrp_interface=vrrp_interface,
-        addresses=(vip.address if "/" in vip.address else f"{vip.address}/{length}",),
+        addresses=tuple(each if "/" in each else f"{each}/{length}" for each in addresses),
         vrid=vip.vrid,
+        other_vrids=tuple(sorted({each.vrid for each in spec.other_vips} - {vip.vrid})),
         priority=HIGHEST_PRIORITY - rank,
         source=spec.node.address,
         peers=peers if vip.transport == "unicast" else (),
@@ -141,7 +143,7 @@ class VipConfig(Resource):
         files.write(host.path(vipfile.CONFIG_PATH), self._content(host), 0o600)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (RestoreFile(str(vipfile.CONFIG_PATH)),)
+        return (RestoreFile(str(vipfile.CONFIG_PATH)), LeaveVipGroup())
 
     def _content(self, host: Host) -> bytes:
         secrets = {key.id: host.path(CACHE_DIRECTORY / key.secret).read_bytes().hex() for key in self.spec.vip_keys}

@@ -35,7 +35,7 @@ async def existing(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the binaries exist (kubeadm: FileExisting-NAME)."""
     required = (*REQUIRED, *REQUIRED_BEFORE_1_32) if parse(spec.cluster.kubernetes_version).minor < 32 else REQUIRED
     # Without nft, connections break when the virtual IP or a Service address moves.
-    moves = (spec.cluster.vip and spec.is_control_plane) or spec.cluster.service_load_balancer
+    moves = spec.vips or spec.cluster.service_load_balancer
     optional = ("nft",) if moves else ()
     return [
         Check(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.spec import NodeSpec
@@ -23,8 +24,28 @@ async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
     vip = spec.cluster.vip
     if vip is None or not spec.is_control_plane:
         return []
+    # The members of a running cluster hold the address, and monitor it.
+    return await _check(host, spec, vip, held=len(spec.control_planes()) > 1, own=False)
+
+
+async def next_virtual_ip(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Check]:
+    """Check on a member of a running cluster that it can serve `vip`, together with the address that it serves now."""
+    held = any(each.address == vip.address for each in spec.vips)
+    found = await _check(host, msgspec.structs.replace(spec, other_vips=()), vip, held=held, own=held)
+    if held or not spec.vips or any(each.severity == "error" for each in found):
+        return found
+    old, new = (interfaces(spec, each, host.root)[0] for each in (spec.vips[0], vip))
+    message = (
+        f"virtual IP {vip.address} would be on {new}, but {spec.vips[0].address} is on {old}; "
+        "to change both the address and the interface, apply `vip: null` first"
+    )
+    return [Check("VirtualIP-Interface", "error", message)] if old != new else found
+
+
+async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own: bool) -> list[Check]:
+    """Check `vip`, whose address another member may have (`held`), or this host (`own`)."""
     address = vip.address.partition("/")[0]
-    if address in facts.addresses():
+    if not own and address in facts.addresses():
         message = f"virtual IP {address} is already assigned to this host"
         return [Check("VirtualIP-Address", "error", message, f"ip address del {address} dev DEVICE")]
     if (":" in address) != (":" in spec.node.address):
@@ -33,7 +54,7 @@ async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
         return [Check("VirtualIP-Address", "error", message, hint)]
     try:
         interface, vrrp = interfaces(spec, vip, host.root)
-        heard = await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface, vrrp))
+        heard = await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface, vrrp, held))
         return [*outside_subnets(host, vip), *heard]
     except KubefortError as error:
         return [Check("VirtualIP-Interface", "error", error.message, error.hint)]
@@ -48,11 +69,11 @@ def outside_subnets(host: Host, vip: VirtualIP) -> list[Check]:
     return [Check("VirtualIP-Subnet", "warning" if vip.interface else "error", message, hint)]
 
 
-async def _listen(spec: NodeSpec, vip: VirtualIP, interface: str, vrrp: str) -> tuple[Check, ...]:
+async def _listen(spec: NodeSpec, vip: VirtualIP, interface: str, vrrp: str, held: bool) -> tuple[Check, ...]:
     from kubefort_agent.vip.probe import probe  # imported lazily to save memory
 
     observed = await asyncio.to_thread(probe, vip_file(spec, vip, interface, {}, vrrp), LISTEN_S)
-    return (*foreign_routers(spec, vip, observed), *holder(spec, vip, observed))
+    return (*foreign_routers(spec, vip, observed), *(() if held else holder(observed)))
 
 
 def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[Check]:
@@ -77,9 +98,9 @@ def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[
     ]
 
 
-def holder(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[Check]:
-    """Report a host that has the address. Skipped in a running cluster, whose members hold and monitor it."""
-    if not observed.in_use or len(spec.control_planes()) > 1:
+def holder(observed: VipProbe) -> list[Check]:
+    """Report a host that has the address."""
+    if not observed.in_use:
         return []
     hint = "kfctl init --vip=ADDRESS   # use a free address, or remove this one from that host"
     return [Check("VirtualIP-Address", "error", f"virtual IP {observed.in_use}", hint)]

@@ -132,7 +132,7 @@ async def _runtime(name: str, root: Path) -> Condition:
 
 
 async def _vip_status(spec: NodeSpec, grace: GracePeriods) -> dict[str, object] | None:
-    return await read_status(grace) if spec.reaches("node") and spec.is_control_plane and spec.cluster.vip else {}
+    return await read_status(grace) if spec.reaches("node") and spec.vips else {}
 
 
 async def _services(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:

@@ -26,6 +26,10 @@ _STATES = ("Initialize", "Backup", "Active")
 _SIGNIFICANT = (
     "state",
     "holder",
+    "addresses",
+    "vrid",
+    "other_vrids",
+    "interval_ms",
     "reason",
     "priority",
     "effective_priority",
@@ -62,7 +66,7 @@ class VipWatch:
 
     async def check(self, spec: NodeSpec | None) -> None:
         """Poll once and report the status and new events."""
-        if spec is None or spec.cluster.vip is None or not spec.is_control_plane or not spec.reaches("node"):
+        if spec is None or not spec.vips or not spec.reaches("node"):
             self._report.vip({})
             self._reported, self._events = (), None
             return
@@ -72,7 +76,7 @@ class VipWatch:
             self._reported = ()
             self._report.changed.set()
             return
-        self._report_events(status, spec.cluster.vip.address.partition("/")[0])
+        self._report_events(status, spec.vips[0].address.partition("/")[0])
         significant = tuple(status.get(name) for name in _SIGNIFICANT)
         if significant != self._reported:
             self._reported = significant

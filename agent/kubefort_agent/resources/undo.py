@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Union
 
 from kubefort.config import kubectl
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Unavailable
 from kubefort.firewall import firewalls, rules
 from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
+from kubefort.model.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
 from kubefort.system.paths import COORDINATOR, DATABASE, SPEC, STATE
 from kubefort.system.process import CommandFailed, run
@@ -44,6 +45,7 @@ from kubefort_agent.resources.undo_files import (
     RevertEdits,
     Step,
 )
+from kubefort_agent.vip.client import ask
 
 DOCKER_RECORDS: Path = STATE / "docker-images"
 
@@ -318,6 +320,17 @@ async def edit_kubectl_entries(host: Host, action: kubectl.Action) -> None:
             log.get("undo").warning("skipping a kubeconfig", user=user, error=error.message)
 
 
+class LeaveVipGroup(Step, frozen=True):
+    """Makes a kubefort-vip that keeps running for Service addresses give up the virtual IP.
+
+    It does not do so merely because its configuration file is gone, which may be an accident.
+    """
+
+    async def run(self, host: Host) -> None:
+        with contextlib.suppress(Unavailable):  # it has stopped
+            await ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
+
+
 class WipeCluster(Step, frozen=True):
     """Removes what kubelet, etcd and pods leave: devices, chains, and directories that were unused before the join."""
 
@@ -355,5 +368,6 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RemoveContainer,
     RemoveDockerImage,
     RemoveKubectlEntries,
+    LeaveVipGroup,
     WipeCluster,
 ]

@@ -11,6 +11,7 @@ from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
 from kubefort.model import support
+from kubefort.model.cluster import VirtualIP
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
@@ -76,7 +77,7 @@ class Agent:
             self._refused,
             lambda: control_planes(self._specs.spec),
             lambda: hold.held(CLIENT_PORT),
-            lambda upgrade: self._check(preflight, upgrade),
+            lambda change: self._check(preflight, change),
             self._health.check,
             lambda trust: follow(self._identity, self._source, trust),
             self._reconciler.routes,
@@ -104,11 +105,14 @@ class Agent:
             return support_files(query, self._root)
         return runmodes.log(self._require_spec(), query, self._root)
 
-    async def _check(self, preflight: Preflight, upgrade: Upgrade) -> tuple[Check, ...]:
-        """Run preflight for an upgrade on a separate Host: the reconciler's has caches and may be in mid-pass."""
-        return await preflight(
-            Host(self._root), msgspec.structs.replace(self._require_spec(), upgrade=upgrade).upgraded
-        )
+    async def _check(self, preflight: Preflight, change: Upgrade | VirtualIP) -> tuple[Check, ...]:
+        """Run preflight for a change on a separate Host: the reconciler's has caches and may be in mid-pass."""
+        host, spec = Host(self._root), self._require_spec()
+        if isinstance(change, VirtualIP):
+            from kubefort_agent.preflight.virtualip import next_virtual_ip  # imported lazily to save memory
+
+            return tuple(await next_virtual_ip(host, spec, change))
+        return await preflight(host, msgspec.structs.replace(spec, upgrade=change).upgraded)
 
     def _status_line(self) -> str:
         """Return the one-line status that `systemctl status` shows."""

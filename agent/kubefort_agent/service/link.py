@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import bounds
+from kubefort.model.cluster import VirtualIP
 from kubefort.model.document import decode, encode
 from kubefort.model.health import HostHealth
 from kubefort.model.routes import RouteTable
@@ -100,7 +101,7 @@ class Link:
         refused: Called if a coordinator rejects the client certificate on disk.
         elsewhere: Returns the fallback addresses, at which a coordinator restored from a backup may run.
         hold: Holds back the API server's requests to etcd while the context is open.
-        check: Runs the preflight checks for another version.
+        check: Runs the preflight checks for another version or another virtual IP.
         health: Checks the host's health now.
         follow: Saves a new CA bundle and, if needed, a new key and client certificate.
         routes: Keeps the cluster's route table.
@@ -119,7 +120,7 @@ class Link:
         refused: Callable[[], None] = lambda: None,
         elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
         hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
-        check: Callable[[Upgrade], Awaitable[tuple[Check, ...]]] | None = None,
+        check: Callable[[Upgrade | VirtualIP], Awaitable[tuple[Check, ...]]] | None = None,
         health: Callable[[], Awaitable[HostHealth]] | None = None,
         follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
         routes: RouteReceiver | None = None,
@@ -261,7 +262,10 @@ class Link:
                 _log.warning("cannot hold requests to etcd during its leader transfer", error=str(error))
         elif message.HasField("checks") and self._check is not None:
             try:
-                found = await self._check(decode(message.checks.upgrade, Upgrade, "the preflight request"))
+                asked, what = message.checks, "the preflight request"
+                found = await self._check(
+                    decode(asked.vip, VirtualIP, what) if asked.vip else decode(asked.upgrade, Upgrade, what)
+                )
                 request = fleet_pb2.ReportChecksRequest(
                     id=message.checks.id, checks=bounds.encode(found, bounds.MAX_ANSWER_BYTES)
                 )

@@ -16,7 +16,7 @@ import itertools
 import math
 import os
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 
 import msgspec
 from kubefort.model.vip import CONNECTIONS_PORT, ConnectionStatus, VipFile
@@ -134,6 +134,11 @@ class Connections:
         while self._watches:
             with contextlib.closing(self._watches.pop()) as watch:
                 self._share(watch.read(_READ_LIMIT))
+
+    def dropping(self, kept: Collection[bytes]) -> None:
+        """Reset the connections to all but the `kept` addresses, which no host will serve. Call `configure` next."""
+        self._addresses = [address for address in self._addresses if address not in kept]
+        self._reset_before_release()
 
     def end_drain(self) -> None:
         """Reset the connections that this former holder still serves, so that their clients go to the holder."""

@@ -86,8 +86,8 @@ class Drain:
     """
 
     def __init__(self, kernel: Kernel, config: VipFile) -> None:
-        self._kernel, self._config = kernel, config
-        self._cidrs = (*config.addresses, *config.extra_addresses)
+        self._kernel = kernel
+        self.configure(config)
         self._family = "ip6" if ":" in config.source else "ip"
         self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
         self._child = self._descriptor = -1
@@ -97,6 +97,10 @@ class Drain:
         self.deadline: float | None = None
         missing = config.drain_s and not self._nft
         self.warning = "nft is not installed: open connections break when the VIP moves" if missing else ""
+
+    def configure(self, config: VipFile) -> None:
+        """Use these addresses, which are of the same IP family, for the next drain."""
+        self._config, self._cidrs = config, (*config.addresses, *config.extra_addresses)
 
     @property
     def can_forward(self) -> bool:

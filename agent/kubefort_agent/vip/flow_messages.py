@@ -68,7 +68,7 @@ class Codec:
             raise AuthError("length", f"a message of {len(data)} bytes")
         version, kind, vrid, key_id, sequence, session, list_id, size = _HEAD.unpack_from(body)
         flows = body[_HEAD.size :]
-        if (version, vrid) != (_VERSION, config.vrid) or not SUBSCRIBE <= kind <= ONLY_FLOWS:
+        if version != _VERSION or vrid not in config.vrids or not SUBSCRIBE <= kind <= ONLY_FLOWS:
             raise AuthError("type", f"version {version}, kind {kind} and VRID {vrid}")
         if size not in FLOW_SIZES or len(flows) % size:
             raise AuthError("length", f"{len(flows)} bytes in flows of {size} bytes")

@@ -13,7 +13,7 @@ from kubefort_agent.vip.codec import Advertisement, CodecError
 from kubefort_agent.vip.sockets import Packet
 
 _MAX_ROUTERS = 64
-# To change one of these settings, the router must leave the group and join it again.
+# To change one of these settings, a backup leaves the group and joins it again. For the master, see Loop.reload.
 REJOIN_FIELDS = (
     "interface",
     "vrrp_interface",
@@ -21,6 +21,7 @@ REJOIN_FIELDS = (
     "extra_addresses",
     "routes",
     "vrid",
+    "other_vrids",
     "version",
     "source",
     "lifetime_s",
@@ -122,7 +123,7 @@ class Group:
             self.rejected["overflow"] = self.rejected.get("overflow", 0) + unread
 
     def _check(self, packet: Packet) -> tuple[codec.Decoded, float | None]:
-        if len(packet.payload) > 1 and packet.payload[1] != self.config.vrid:
+        if len(packet.payload) > 1 and packet.payload[1] not in self.config.vrids:
             raise CodecError("vrid", f"advertisement for another group (VRID {packet.payload[1]})")
         # keepalived sends IPv6 unicast with the host's default hop limit.
         if packet.ttl != 255 and not (self.peers and len(packet.source) == 16):

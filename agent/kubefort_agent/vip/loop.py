@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import vip
-from kubefort.model.vip import VipReply, VipRequest, VipStatus
+from kubefort.model.vip import VipFile, VipReply, VipRequest, VipStatus
 
 from kubefort_agent.vip import codec, realtime
 from kubefort_agent.vip.arp import ConflictDetector
@@ -231,7 +232,7 @@ class Loop:
             link, vrrp = self._usable(config.interface), self._usable(config.vrrp_interface or config.interface)
             if link is None or vrrp is None:
                 return
-            self._sockets = VrrpSockets(vrrp.name, vrrp.index, self._group.source, config.vrid)
+            self._sockets = self._open(vrrp)
             self._ownership = Ownership(self._kernel, config, link)
             # Remove addresses that a killed process left behind.
             self._ownership.release()
@@ -246,6 +247,37 @@ class Loop:
         self._links = {link.index: link.name, vrrp.index: vrrp.name}
         self._retry_at = None
         self._perform(now, self._machine.startup(now))
+
+    def _open(self, vrrp: Link) -> VrrpSockets:
+        only = None if self._config.other_vrids else self._config.vrid
+        return VrrpSockets(vrrp.name, vrrp.index, self._group.source, only)
+
+    def _keep_holding(self, now: float, old: VipFile) -> bool:
+        """Apply REJOIN_FIELDS on the master, without a gap for the addresses that stay. Return False if it cannot."""
+        config, before = self._config, self._ownership
+        same = (old.source, old.version, old.routes) == (config.source, config.version, config.routes)
+        if before is None or not before.held or not same or not {*old.addresses} & {*config.addresses}:
+            return False
+        with contextlib.ExitStack() as opened:
+            try:
+                link, vrrp = self._usable(config.interface), self._usable(config.vrrp_interface or config.interface)
+                if link is None or vrrp is None or self._sockets is None:
+                    return False
+                sockets = opened.enter_context(contextlib.closing(self._open(vrrp)))
+                ownership = opened.enter_context(contextlib.closing(Ownership(self._kernel, config, link)))
+                ownership.claim(now)
+            except (OSError, Unavailable):
+                return False
+            opened.pop_all()
+        self._connections.dropping({*map(codec.pack, (*config.addresses, *config.extra_addresses))})
+        self._connections.close()
+        self._connections.claimed(now)
+        self._drain.configure(config)
+        before.close_for(ownership)
+        self._sockets.close()
+        self._sockets, self._ownership = sockets, ownership
+        self._links = {link.index: link.name, vrrp.index: vrrp.name}
+        return True
 
     def _usable(self, name: str) -> Link | None:
         link = self._kernel.link(name)
@@ -341,7 +373,8 @@ class Loop:
             log(4, self._warnings[0])
             return
         old, self._config = self._config, config
-        if any(getattr(old, name) != getattr(config, name) for name in REJOIN_FIELDS):
+        rejoin = any(getattr(old, name) != getattr(config, name) for name in REJOIN_FIELDS)
+        if rejoin and not self._keep_holding(now, old):
             if self._machine.state is State.MASTER:
                 self._send(Send(0))
             self._perform(now, self._machine.leave("configuration changed, rejoining the group"))
@@ -374,6 +407,11 @@ class Loop:
         hold = config.hold_s if request.hold_s is None else request.hold_s
         if request.command == "status":
             return VipReply(ok=True, status=self._document(now))
+        if request.command == "leave":
+            machine.stopping = True
+            self._perform(now, machine.leave("the virtual IP was removed"), contested=True)
+            self._drain.clean()
+            return VipReply(ok=True, message="left the group")
         if request.command == "take":
             if self._sockets is None:
                 return VipReply(ok=False, message=f"cannot take over: {machine.reason}", status=self._document(now))

@@ -74,6 +74,15 @@ class Ownership:
         self._renewing.close()
         self._announcer.close()
 
+    def close_for(self, successor: Ownership) -> None:
+        """Close after `successor` has claimed its addresses. Remove only those that it does not have."""
+        kept = {*map(pack, successor._cidrs)} if successor._link.index == self._link.index else set()
+        self._renewing.close()
+        self._announcer.close()
+        for cidr in (each for each in self._cidrs if pack(each) not in kept):
+            with contextlib.suppress(Unavailable):  # it expires without a renewal
+                self._kernel.delete_address(self._link.index, cidr)
+
     def announce(self, now: float) -> None:
         self._announcer.start(now, [pack(cidr) for cidr in self._cidrs])
 

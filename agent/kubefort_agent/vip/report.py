@@ -77,6 +77,7 @@ def document(
         interface=config.interface,
         addresses=config.addresses,
         vrid=config.vrid,
+        other_vrids=config.other_vrids,
         version=config.version,
         priority=config.priority,
         effective_priority=machine.priority(now),

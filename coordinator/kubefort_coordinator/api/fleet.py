@@ -14,7 +14,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.health import HostHealth
 from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import OperationState
@@ -196,8 +196,9 @@ class Fleet(FleetServiceServicer):
             yield trust.ca, wire.ConnectResponse(trust=trust)
         for id in self._coordinator.holds.pending(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
-        for id, upgrade in self._coordinator.remote_checks.pending(host).items():
-            yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, upgrade=document.encode(upgrade)))
+        for id, change in self._coordinator.remote_checks.pending(host).items():
+            field = "vip" if isinstance(change, VirtualIP) else "upgrade"
+            yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, **{field: document.encode(change)}))
         for id in self._coordinator.health_checks.pending(host):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
         for id, names in self._coordinator.key_requests.pending(host).items():

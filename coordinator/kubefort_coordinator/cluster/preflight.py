@@ -7,7 +7,7 @@ from itertools import islice
 
 import msgspec
 from kubefort.errors import Refused
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
@@ -134,6 +134,24 @@ async def _ask(coordinator: Coordinator, host: HostRecord, version: str, timeout
     cluster = coordinator.records.require_cluster().cluster
     artifacts = artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host))
     return await coordinator.remote_checks.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)
+
+
+async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]:
+    """Check on every control-plane host that it can serve `vip`. Raises TimeoutError if one does not answer.
+
+    The hints are left out, because they are for `kfctl init`.
+    """
+    names = [host.name for host in coordinator.hosts.control_planes()]
+    answers = await fan_out(
+        names, lambda name: coordinator.remote_checks.ask(name, vip, RESPONSE_TIMEOUT_S), timeout=None
+    )
+    for error in answers.failures.values():
+        raise error
+    return [
+        (name, msgspec.structs.replace(check, hint=""))
+        for name in names
+        for check in _downgrade_ignored(answers.results[name], coordinator.publisher.spec(name).ignored_checks)
+    ]
 
 
 def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:

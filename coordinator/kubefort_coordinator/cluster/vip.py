@@ -31,6 +31,24 @@ def holders(coordinator: Coordinator) -> list[str]:
     return [each.name for each in candidates(coordinator) if (s := reported(coordinator, each.name)) and s.holder]
 
 
+def not_serving(coordinator: Coordinator) -> str:
+    """Return what to wait for until every kubefort-vip uses the recorded virtual IPs and one host holds them, or ""."""
+    vips, held = coordinator.records.require_cluster().vips, []
+    if not vips:
+        return ""
+    wanted = {each.address for each in vips}, {each.vrid for each in vips}, vips[0].vrid, vips[0].interval_ms
+    reason = ""
+    for host in coordinator.hosts.control_planes("node"):
+        if (status := reported(coordinator, host.name)) is None:
+            return f"kubefort-vip on {host.name} to respond"
+        addresses = {each.partition("/")[0] for each in status.addresses}
+        if (addresses, {status.vrid, *status.other_vrids}, status.vrid, status.interval_ms) != wanted:
+            return f"kubefort-vip on {host.name} to load its new configuration"
+        held += [host.name] if status.holder else []
+        reason = f"{host.name}: {status.reason}"
+    return "" if len(held) == 1 else f"one host to hold the virtual IP ({' and '.join(held) or reason})"
+
+
 def blocker(coordinator: Coordinator, name: str) -> str:
     """Return why a host cannot take over the virtual IP now, or "" if it can."""
     if coordinator.sessions.session(name).connections <= 0:

@@ -1,11 +1,11 @@
-"""Decide which API server load balancer each host runs, and which backends it has. No I/O."""
+"""Decide which API server load balancer each host runs, which backends it has, and where clients connect. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from kubefort.errors import Refused
-from kubefort.kubeadm.addresses import API_PORT, LOOPBACK
+from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
 from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerKind
@@ -40,6 +40,30 @@ def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
             f"recreate it with `kfctl bundle create {version} --image {BALANCER_IMAGES[balancer]}` and add it,\n"
             f"or use the systemd run mode, which requires the distribution's {balancer} package on the hosts",
         )
+
+
+def default_endpoint(cluster: Cluster, hosts: Iterable[HostRecord]) -> str:
+    """Return the endpoint that an empty setting stands for: the virtual IP, or else a control-plane host.
+
+    That is the host at which `cluster.endpoint` is, if there is one, and otherwise the first by name.
+    """
+    planes = [each.address for each in sorted(hosts, key=lambda each: each.name) if each.role == CONTROL_PLANE]
+    current = split_endpoint(cluster.endpoint)[0]
+    address = cluster.vip.address if cluster.vip else current if current in planes or not planes else planes[0]
+    return host_port(address, public_port(cluster))
+
+
+def endpoint_after(old: Cluster, new: Cluster, hosts: Collection[HostRecord]) -> str:
+    """Return the endpoint after a change of the load balancer or the virtual IP, if the operator gives none.
+
+    An address that Kubefort would have chosen follows the virtual IP, and such a port follows the load balancer.
+    """
+    (address, port), chosen = split_endpoint(old.endpoint), default_endpoint(new, hosts)
+    if old.load_balancer == "external":
+        return old.endpoint if new.load_balancer == "external" else chosen
+    if old.vip != new.vip and address == split_endpoint(default_endpoint(old, hosts))[0]:
+        address = split_endpoint(chosen)[0]
+    return host_port(address, public_port(new) if port == public_port(old) else port)
 
 
 def kind_on(record: ClusterRecord, host: HostRecord) -> BalancerKind | None:

@@ -45,7 +45,7 @@ _NOT_FOR_WORKERS = {
     name: getattr(ClusterRecord(Cluster(""), ""), name)
     for name in (
         *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "restarts", "health_baseline"),
-        *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "renew_before"),
+        *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
         *("etcd_token", "restored", "revision", "revision_time", "unconfirmed"),
     )
 }

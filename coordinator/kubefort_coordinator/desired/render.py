@@ -290,7 +290,8 @@ def _candidates(record: ClusterRecord, hosts: Iterable[HostRecord], host: HostRe
 
 
 def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
-    return {name: getattr(record, name) for name in ("vip_keys", "vip_send_key", "vip_auth", "vip_holder")}
+    names = ("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "other_vips")
+    return {name: getattr(record, name) for name in names}
 
 
 HOST_OWNED_FIELDS = ("renew_before", "restarts", "snapshots")

@@ -34,9 +34,9 @@ class Rules:
 
 def for_host(spec: NodeSpec) -> Rules:
     """Return the rules of a cluster member."""
-    vip = spec.cluster.vip.address.partition("/")[0] if spec.cluster.vip and spec.is_control_plane else ""
-    addresses = tuple(each for each in (spec.node.address, spec.node.second_address, vip) if each)
-    routers = tuple(node.address for node in spec.control_planes() if vip and node.name != spec.node.name)
+    vips = sorted({each.address.partition("/")[0] for each in spec.vips})
+    addresses = tuple(each for each in (spec.node.address, spec.node.second_address, *vips) if each)
+    routers = tuple(node.address for node in spec.control_planes() if vips and node.name != spec.node.name)
     sharing = {node for each in spec.service_addresses for node in (*each.candidates, *each.draining)}
     routers += tuple(sorted(sharing - {spec.node.address, *routers}))
     return Rules(HOST, addresses, ports.reachable(spec), spec.cluster.pod_subnets, routers)

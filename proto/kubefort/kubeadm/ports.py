@@ -87,8 +87,8 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
         "coordinator": control_plane,
         "api": control_plane,
         "etcd": control_plane and not cluster.external_etcd,
-        "api-vip": control_plane and cluster.vip is not None,
-        "vip": (control_plane and cluster.vip is not None) or cluster.service_load_balancer is not None,
+        "api-vip": bool(spec.vips),
+        "vip": bool(spec.vips) or cluster.service_load_balancer is not None,
         "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
         "balancer-status": balancer is not None,
     }

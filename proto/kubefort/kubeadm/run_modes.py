@@ -19,7 +19,7 @@ def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     chosen = [*(control_plane_of(spec.cluster) if spec.is_control_plane else ())]
     chosen += [PROXY] if runs_proxy(spec) else []
     chosen += [spec.balancer.kind] if spec.balancer else []
-    runs_vip = (spec.is_control_plane and spec.cluster.vip) or holds_service_addresses(spec)
+    runs_vip = spec.vips or holds_service_addresses(spec)
     services = [*SERVICES, *([VIP] if runs_vip else [])]
     modes = {name: spec.cluster.component(name).run_mode for name in chosen}
     return {**modes, **dict.fromkeys(services, "systemd")}

@@ -274,7 +274,6 @@ class Setting(NamedTuple):
 
 
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
-_SET_ENDPOINT = "run `kfctl load-balancer set external --endpoint {}` instead, or remove the line"
 _UNREADABLE_SECRETS = "during the rollout, some API servers could not read the Secrets that others write"
 
 
@@ -292,11 +291,12 @@ class Cluster(Document, frozen=True):
     """Cluster name in kubeconfigs."""
     domain: Annotated[str, Setting(public=True)] = "cluster.local"
     """DNS domain of Services."""
-    endpoint: Annotated[str, Setting(public=True, hint=_SET_ENDPOINT)] = ""
+    endpoint: Annotated[str, Setting("operation", public=True)] = ""
     """`HOST:PORT` of the API for clients outside the control plane. If empty, the virtual IP or the first host, on the
     load balancer's port if there is one."""
-    vip: Annotated[VirtualIP | None, Setting(public=True)] = None
-    """[Virtual IP](../concepts/virtual-ip.md) of the API, held by one healthy control-plane host at a time.
+    vip: Annotated[VirtualIP | None, Setting("operation", public=True)] = None
+    """[Virtual IP](../concepts/virtual-ip.md) of the API, held by one healthy control-plane host at a time. `null`
+    removes it.
 
     Example: {address: 10.0.0.100}
     """

@@ -17,6 +17,7 @@ from kubefort.model.cluster import (
     RunMode,
     StoreKind,
     Taint,
+    VirtualIP,
 )
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
@@ -162,17 +163,24 @@ class ConfigureArguments(RolloutOptions, frozen=True):
 
 
 class LoadBalancerArguments(RolloutOptions, frozen=True):
-    """Change the load balancer of the API servers from `previous` to `to`.
+    """Change how clients reach the API servers: the load balancer from `previous` to `to`, and the endpoint.
 
     Attributes:
         endpoint: The host:port for clients, or "" to derive it from the cluster settings.
         run_mode: The run mode of the load balancer.
+        vip: The virtual IP that replaces `previous_vip`. If the two are equal, the cluster keeps the one that it has.
     """
 
     to: LoadBalancer
     previous: LoadBalancer
     endpoint: str = ""
     run_mode: RunMode = DEFAULT_RUN_MODE
+    vip: VirtualIP | None = None
+    previous_vip: VirtualIP | None = None
+
+    @property
+    def changes_vip(self) -> bool:
+        return self.vip != self.previous_vip
 
 
 class VipMoveArguments(Document, frozen=True):

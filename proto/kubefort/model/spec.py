@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, Role, Taint
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, Role, Taint, VirtualIP
 from kubefort.model.document import Document
 from kubefort.model.keys import Key
 from kubefort.model.removed_flags import in_version
@@ -199,6 +199,8 @@ class NodeSpec(Document, frozen=True):
         service_key: The key that signs Service advertisements, if there are `service_addresses`. It is never one of
             `vip_keys`, so a worker cannot take the virtual IP.
         other_service_keys: Keys that are also accepted, during a rotation.
+        other_vips: The virtual IPs that are served besides `cluster.vip` while it changes: first the new one, and then
+            the old one. One VRRP group holds all their addresses, and accepts all their VRIDs.
     """
 
     generation: int
@@ -235,6 +237,7 @@ class NodeSpec(Document, frozen=True):
     service_addresses: tuple[ServiceAddress, ...] = ()
     service_key: VipKey | None = None
     other_service_keys: tuple[VipKey, ...] = ()
+    other_vips: tuple[VirtualIP, ...] = ()
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""
@@ -256,6 +259,11 @@ class NodeSpec(Document, frozen=True):
     @property
     def is_control_plane(self) -> bool:
         return self.node.role == CONTROL_PLANE
+
+    @property
+    def vips(self) -> tuple[VirtualIP, ...]:
+        """Return the virtual IPs that this host can hold. The first has the VRRP settings in use."""
+        return tuple(filter(None, (self.cluster.vip, *self.other_vips))) if self.is_control_plane else ()
 
     @property
     def serves_api(self) -> bool:

@@ -157,6 +157,7 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         drain_s: How long the previous holder keeps serving existing connections, which the new holder forwards to it
             with `nft`. With 0, connections break at the move. After a move away from a slow server, there is no limit.
         extra_addresses: Addresses that move with the virtual IP but are not advertised. `routes` also move with it.
+        other_vrids: VRIDs that are also accepted, while the group changes its VRID.
     """
 
     interface: str
@@ -178,6 +179,7 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     extra_addresses: tuple[str, ...] = ()
     routes: tuple[VipRoute, ...] = ()
     vrrp_interface: str = ""
+    other_vrids: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         for name in (self.interface, self.vrrp_interface or self.interface):
@@ -189,7 +191,8 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         for address in self.extra_addresses:
             ipaddress.ip_interface(address)
         _require(self.source not in self.peers, f"peers contains this host's own address {self.source}")
-        _require(1 <= self.vrid <= 255, f"vrid {self.vrid} must be between 1 and 255")
+        for vrid in self.vrids:
+            _require(1 <= vrid <= 255, f"vrid {vrid} must be between 1 and 255")
         _require(1 <= self.priority <= 254, f"priority {self.priority} must be between 1 and 254")
         _require(0 <= self.preempt_delay_s <= 3600, "preempt_delay_s must be between 0 and 3600")
         _require(0 <= self.lifetime_s <= 60, "lifetime_s must be between 0 and 60")
@@ -205,6 +208,11 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
                 self.interval_ms % 10 == 0 and 10 <= self.interval_ms <= 40_950,
                 f"interval_ms {self.interval_ms} must be a multiple of 10 between 10 and 40950",
             )
+
+    @property
+    def vrids(self) -> tuple[int, ...]:
+        """Return the VRIDs that are accepted."""
+        return (self.vrid, *self.other_vrids)
 
 
 class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -303,6 +311,7 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     real_time: bool = False
     warnings: tuple[str, ...] = ()
     events: tuple[VipEvent, ...] = ()
+    other_vrids: tuple[int, ...] = ()
 
 
 class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -313,9 +322,10 @@ class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         move: Let `to` (or the next router) take over, and release the address when it advertises. Replies when done.
         take: Take over now, even with a lower priority.
         release: Release the address and do not take it back for `hold_s` seconds.
+        leave: Release the address and leave the group, after the configuration file was removed.
     """
 
-    command: Literal["status", "move", "take", "release"]
+    command: Literal["status", "move", "take", "release", "leave"]
     to: str = ""
     hold_s: float | None = None
 

@@ -15,17 +15,19 @@ from tests.support.netns.hosts import VIP, VIP6, Host, Lab
 
 CHECK = """
 import asyncio, json, sys
+from kubefort.model.cluster import VirtualIP
 from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
 from kubefort_agent.host import Host
-from kubefort_agent.preflight.virtualip import virtual_ip
+from kubefort_agent.preflight.virtualip import next_virtual_ip, virtual_ip
 
-found = asyncio.run(virtual_ip(Host(), decode(sys.argv[1], NodeSpec, "spec")))
+spec, changes = decode(sys.argv[1], NodeSpec, "spec"), [decode(each, VirtualIP, "vip") for each in sys.argv[2:]]
+found = asyncio.run(next_virtual_ip(Host(), spec, *changes) if changes else virtual_ip(Host(), spec))
 print(json.dumps([[check.name, check.message] for check in found]))
 """
 
 
-def check(host: Host, address: str = VIP, member: Host | None = None) -> dict[str, str]:
+def check(host: Host, address: str = VIP, member: Host | None = None, to: VirtualIP | None = None) -> dict[str, str]:
     ipv6 = ":" in address
 
     def node(one: Host) -> Node:
@@ -33,7 +35,8 @@ def check(host: Host, address: str = VIP, member: Host | None = None) -> dict[st
 
     cluster = Cluster("v1.36.2", vip=VirtualIP(address))
     spec = NodeSpec(1, cluster, node(host), "enrolled", peers=(node(member),) if member else ())
-    output: Any = json.loads(host.inside(sys.executable, "-c", CHECK, encode(spec).decode()))
+    documents = (encode(each).decode() for each in (spec, to) if each)
+    output: Any = json.loads(host.inside(sys.executable, "-c", CHECK, *documents))
     return dict(output)
 
 
@@ -60,3 +63,17 @@ def test_address_in_use_is_reported(lab: Lab, address: str) -> None:
     found = check(new, address)
     assert set(found) == {"VirtualIP-Address"}
     assert f"{address} is in use by" in found["VirtualIP-Address"]
+
+
+def test_a_member_checks_the_next_virtual_ip_while_it_holds_the_current_one(lab: Lab) -> None:
+    holder, backup, other = lab.host(), lab.host(), lab.host()
+    holder.vip()
+    lab.wait_holder(1)
+    for host, member in ((holder, backup), (backup, holder)):
+        assert check(host, member=member, to=VirtualIP(VIP, interval_ms=200)) == {}
+    assert check(holder, member=backup, to=VirtualIP("10.99.0.101")) == {}
+    assert set(check(holder, member=backup, to=VirtualIP(other.address))) == {"VirtualIP-Address"}
+    other.vip(vrid=77, addresses=["10.99.0.102/32"])
+    assert set(check(holder, member=backup, to=VirtualIP(VIP, vrid=77))) == {"VirtualIP-VRID"}
+    holder.inside("ip", "link", "add", "second", "up", "link", "eth0", "type", "macvlan")
+    assert set(check(holder, member=backup, to=VirtualIP("10.99.0.101", "second"))) == {"VirtualIP-Interface"}

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import msgspec
+from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import HealthStatus, VipStatus
+from kubefort_agent.components.vip import vip_file
 
 BACKUP = VipStatus(
     state="backup",
@@ -37,3 +39,13 @@ ACTIVE = msgspec.structs.replace(
     effective_priority=254,
     reason="no advertisement from a master for 302 ms",
 )
+
+
+def serving(spec: NodeSpec, *, holder: bool) -> VipStatus:
+    """Return the status of a router that has loaded the addresses and VRRP settings of `spec`."""
+    status = ACTIVE if holder else BACKUP
+    if not spec.vips:
+        return status
+    file = vip_file(spec, spec.vips[0], "eth0", {})
+    names = ("addresses", "vrid", "other_vrids", "interval_ms")
+    return msgspec.structs.replace(status, **{name: getattr(file, name) for name in names})

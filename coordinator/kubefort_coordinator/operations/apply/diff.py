@@ -39,6 +39,7 @@ from kubefort.model.operation import (
 from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
 
+from kubefort_coordinator.desired.load_balancers import default_endpoint, endpoint_after
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
 
@@ -84,7 +85,7 @@ def changes(
     _service_pool(found, cluster, file, named)
     modes = _run_modes(found, cluster, members, file, named)
     _configure(found, cluster, members, file, named, modes)
-    _load_balancer(found, cluster, file, named)
+    _endpoint(found, cluster, members, file, named)
     if "store" in named and found.note("store", store, file.store):
         found.operations.append(("store", StoreArguments(file.store)))
     return found
@@ -92,11 +93,10 @@ def changes(
 
 def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
     """Yield an error for each immutable setting that the file changes."""
-    external = file.load_balancer == "external" and "loadBalancer" in named
     for each in msgspec.structs.fields(Cluster):
         setting, old, new = SETTINGS[each.name], getattr(cluster, each.name), getattr(file, each.name)
-        omitted = each.encode_name not in named or (each.name in ("kubernetes_version", "endpoint") and not new)
-        if setting.change == "never" and not omitted and old != new and not (each.name == "endpoint" and external):
+        omitted = each.encode_name not in named or (each.name == "kubernetes_version" and not new)
+        if setting.change == "never" and not omitted and old != new:
             yield f"cannot change {each.encode_name} from {_short(old)} to {_short(new)}: {setting.hint.format(new)}"
 
 
@@ -253,19 +253,25 @@ def _service_pool(found: Changes, cluster: Cluster, file: ClusterFile, named: Na
         found.operations.append(("service-pool", ServicePoolArguments(new)))
 
 
-def _load_balancer(found: Changes, cluster: Cluster, file: ClusterFile, named: Named) -> None:
+def _endpoint(found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named) -> None:
+    """Add the one operation that changes the load balancer, the virtual IP and the endpoint."""
     kind = file.load_balancer if "loadBalancer" in named else cluster.load_balancer
     balancer = "haproxy" if kind == "local" else kind
     mode = file.component(balancer).run_mode if "runMode" in _settings(named, balancer) else None
     mode = mode or cluster.component(balancer).run_mode
-    endpoint = file.endpoint if kind == "external" else ""
-    changed = found.note("loadBalancer", cluster.load_balancer, kind)
-    if kind == "external":
-        changed |= found.note("endpoint", cluster.endpoint, endpoint or cluster.endpoint)
+    new = msgspec.structs.replace(cluster, load_balancer=kind, vip=file.vip if "vip" in named else cluster.vip)
+    endpoint = (file.endpoint or default_endpoint(new, members)) if "endpoint" in named else ""
+    changed = found.note("loadBalancer", cluster.load_balancer, kind) or cluster.vip != new.vip
+    found.note_each("vip", cluster.vip, new.vip)
+    if endpoint or changed:
+        changed |= found.note("endpoint", cluster.endpoint, endpoint or endpoint_after(cluster, new, members))
     if balancer in BALANCERS:
         changed |= found.note(f"components.{balancer}.runMode", cluster.component(balancer).run_mode, mode)
-    if changed:
-        arguments = LoadBalancerArguments(kind, cluster.load_balancer, endpoint, mode)
+    if unfinished := any(host.balancer for host in members):
+        found.differences.append("endpoint: finish an interrupted change")
+    if changed or unfinished:
+        vips = (new.vip, cluster.vip) if cluster.vip != new.vip else (None, None)
+        arguments = LoadBalancerArguments(kind, cluster.load_balancer, endpoint, mode, *vips)
         found.operations.append(("load-balancer", arguments))
 
 

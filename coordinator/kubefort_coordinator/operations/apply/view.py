@@ -14,14 +14,14 @@ from typing import Any
 import msgspec
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.addresses import host_port, public_port
 from kubefort.model import host_files
-from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, Cluster, ComponentSettings, HostEntry
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
 from kubefort.model.document import Document, Object
 from kubefort.redaction.settings import is_secret
 from msgspec.structs import fields, replace
 
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.load_balancers import default_endpoint
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
 
@@ -87,9 +87,7 @@ def _described(cluster: Cluster, members: list[HostRecord]) -> Object:
 
 def _follows(cluster: Cluster, members: list[HostRecord]) -> bool:
     """Return whether the endpoint follows from other settings. If it were printed, it would contradict their change."""
-    addresses = [cluster.vip.address] if cluster.vip else [e.address for e in members if e.role == CONTROL_PLANE]
-    derived = (host_port(each, public_port(cluster)) for each in addresses)
-    return cluster.load_balancer != "external" and cluster.endpoint in derived
+    return cluster.load_balancer != "external" and cluster.endpoint == default_endpoint(cluster, members)
 
 
 def _entry(cluster: Cluster, host: HostRecord) -> HostEntry:

@@ -62,7 +62,9 @@ def check(arguments: VipMoveArguments, coordinator: Coordinator) -> None:
 def require_virtual_ip(coordinator: Coordinator) -> None:
     """Raise Refused if the cluster has no virtual IP."""
     if coordinator.records.require_bootstrapped_cluster().cluster.vip is None:
-        raise Refused("the cluster has no virtual IP", "create the cluster with `kfctl init --vip ADDRESS` to get one")
+        raise Refused(
+            "the cluster has no virtual IP", "set `vip` in cluster.yaml, and run `kfctl apply -f cluster.yaml`"
+        )
 
 
 OPERATION_TYPE = OperationType(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, TypedDict
 
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.spec import (
     Artifact,
@@ -44,6 +44,7 @@ class ClusterChanges(TypedDict, total=False):
     vip_auth: VipAuthMode
     vip_holder: str
     vip_rotated: float
+    other_vips: tuple[VirtualIP, ...]
     drained_api_server: str
     etcd_token: str
     restored: str

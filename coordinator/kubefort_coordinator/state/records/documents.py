@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from kubefort.model.access import OperatorRole
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
@@ -207,7 +207,7 @@ class ClusterRecord(Document, frozen=True):
         drained_api_server: The host that load balancers skip because its API server is about to stop, or "".
         etcd_token: Identifies the latest etcd restore; "" if there was none.
         restored: Equals `etcd_token` once etcd serves the restored data.
-        term, store_epoch: See NodeSpec.
+        term, store_epoch, other_vips: See NodeSpec.
         restarts: Component → when a restart was last requested (RFC 3339).
         node_metadata: Host name → the labels and taints to apply when a removed host, or its replacement, joins.
         key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
@@ -245,6 +245,12 @@ class ClusterRecord(Document, frozen=True):
     overrides: dict[str, str] = {}
     service_keys: ServiceKeys = ServiceKeys()
     unconfirmed: bool = False
+    other_vips: tuple[VirtualIP, ...] = ()
+
+    @property
+    def vips(self) -> tuple[VirtualIP, ...]:
+        """Return the virtual IPs that the control-plane hosts serve."""
+        return tuple(filter(None, (self.cluster.vip, *self.other_vips)))
 
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """Return the labels and taints that a host's node gets when it joins."""

@@ -234,11 +234,11 @@ def test_foreign_routers_with_same_vrid_are_reported_with_a_free_vrid() -> None:
     assert "192.0.2.8" in foreign.message
 
 
-def test_only_a_member_may_hold_the_virtual_ip() -> None:
+def test_a_host_that_has_the_virtual_ip_is_reported() -> None:
     observed = VipProbe(speakers=(), in_use="192.0.2.100 is in use by 02:00:00:00:00:01")
-    (check,) = virtualip.holder(MASTER, VIP, observed)
+    (check,) = virtualip.holder(observed)
     assert (check.severity, "in use by 02:00:00:00:00:01" in check.message) == ("error", True)
-    assert virtualip.holder(msgspec.structs.replace(MASTER, peers=(MEMBER,)), VIP, observed) == []
+    assert virtualip.holder(VipProbe(speakers=(), in_use="")) == []
 
 
 async def test_unusable_virtual_ip_is_reported(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:

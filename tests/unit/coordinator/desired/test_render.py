@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint, VirtualIP
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
@@ -223,6 +223,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "vip_auth": "permissive",
     "vip_holder": "cp2",
     "vip_rotated": 1.0,
+    "other_vips": (VirtualIP("192.0.2.101"),),
     "drained_api_server": "cp1",
     "etcd_token": "a",
     "restored": "a",

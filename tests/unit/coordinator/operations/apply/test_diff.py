@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster, ComponentSettings, Role, Taint, VirtualIP
+from kubefort.model.cluster import Cluster, ComponentSettings, LoadBalancer, Role, Taint, VirtualIP
 from kubefort.model.operation import (
     ConfigureArguments,
     ConvertArguments,
@@ -136,6 +136,31 @@ def test_each_difference_is_an_operation(settings: dict[str, Any], operations: l
     assert changed.differences
 
 
+@pytest.mark.parametrize(
+    ("vip", "endpoint", "kind", "settings", "after"),
+    [
+        ("", "10.0.0.2:6443", "none", {"vip": {"address": "10.0.0.9"}}, "10.0.0.9:6443"),
+        ("", "10.0.0.2:6443", "none", {"vip": {"address": "10.0.0.9"}, "loadBalancer": "nginx"}, "10.0.0.9:8443"),
+        ("", "10.0.0.2:6443", "none", {"vip": {"address": "10.0.0.9"}, "endpoint": "10.0.0.2:6443"}, ""),
+        ("", "10.0.0.2:6443", "none", {"endpoint": ""}, ""),
+        ("", "api.example:6443", "none", {"vip": {"address": "10.0.0.9"}}, ""),
+        ("", "api.example:443", "none", {"endpoint": ""}, "10.0.0.1:6443"),
+        ("", "10.0.0.1:443", "external", {"vip": {"address": "10.0.0.9"}}, ""),
+        ("10.0.0.8", "10.0.0.8:8443", "haproxy", {"vip": {"address": "10.0.0.9"}}, "10.0.0.9:8443"),
+        ("10.0.0.8", "10.0.0.8:6443", "local", {"vip": None}, "10.0.0.1:6443"),
+        ("10.0.0.8", "10.0.0.8:6443", "none", {"vip": {"address": "10.0.0.8", "vrid": 9}}, ""),
+        ("10.0.0.8", "10.0.0.1:6443", "none", {"endpoint": ""}, "10.0.0.8:6443"),
+        ("fd00::8", "[fd00::8]:6443", "none", {"vip": {"address": "fd00::9"}}, "[fd00::9]:6443"),
+    ],
+)
+def test_the_endpoint_follows_the_virtual_ip_unless_the_operator_chose_it(
+    vip: str, endpoint: str, kind: LoadBalancer, settings: dict[str, Any], after: str
+) -> None:
+    cluster = Cluster("v1.36.2", endpoint=endpoint, vip=VirtualIP(vip) if vip else None, load_balancer=kind)
+    lines = [each for each in found(cluster, **settings).differences if each.startswith("endpoint")]
+    assert lines == ([f"endpoint: {endpoint} -> {after}"] if after else [])
+
+
 def test_validation_uses_the_current_values_of_omitted_settings() -> None:
     custom = msgspec.structs.replace(CLUSTER, pod_subnets=("172.16.0.0/16",))
     plane = msgspec.structs.replace(HOSTS[0], address="10.244.0.1")  # inside the default podSubnets
@@ -158,8 +183,6 @@ def test_previous_file_reverts_an_interrupted_change() -> None:
             {"podSubnets": ["10.9.0.0/16"]},
             'podSubnets from ["10.244.0.0/16"] to ["10.9.0.0/16"]',
         ),
-        ({"endpoint": "api.example:6443"}, "`kfctl load-balancer set external --endpoint api.example:6443`"),
-        ({"vip": None}, "change vip "),
         ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm from ECDSA-P256 to RSA-2048"),
         ({"hosts": [entry("cp1"), entry("w9")]}, "`kfctl token create --role worker`"),
         ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "`kfctl reset w1`"),

@@ -19,12 +19,13 @@ from kubefort.model.status import Facts
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort_coordinator.desired.render import render
-from kubefort_coordinator.engine.phase import DONE, Phase
+from kubefort_coordinator.engine.phase import DONE, Done, Phase
 from kubefort_coordinator.operations.reconfigure.load_balancer import (
     OPERATION_TYPE,
+    AddEndpointSANs,
     CheckEndpoint,
     StartBalancers,
-    StopOldBalancers,
+    StopOldEndpoint,
     requested,
 )
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -131,26 +132,31 @@ async def test_endpoint_follows_the_load_balancer(
 
 
 async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
-    def phases(was: LoadBalancer, to: LoadBalancer) -> list[tuple[str, ...]]:
+    def phases(was: LoadBalancer, to: LoadBalancer, endpoint: str = "") -> list[tuple[str, ...]]:
         return [
             (phase.name, phase.kind, *phase.hosts) if isinstance(phase, StartBalancers) else (phase.name, phase.host)
-            for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was), fleet.coordinator)
+            for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was, endpoint), fleet.coordinator)
             if phase.name not in ("record-health", "gate")
         ]
 
     first = ("add-endpoint-sans", "")
     names = (
-        "use-load-balancer",
+        "switch-endpoint",
         ApplyObjects.name,
         ApplyCoreComponents.name,
         "wait-for-kube-proxy",
-        "stop-old-balancers",
+        "stop-old-endpoint",
     )
     after = [(name, "") for name in names]
     assert phases("none", "haproxy") == [first, *(("start-balancers", "haproxy", name) for name in HOSTS), *after]
     assert phases("none", "local") == [first, ("start-balancers", "haproxy", "w1"), *after]
     assert phases("haproxy", "none") == [first, *after]
-    assert phases("haproxy", "external") == [first, (CheckEndpoint.name, ""), *after]
+    assert phases("haproxy", "external", "lb.example:443") == [
+        ("check-addresses", ""),
+        first,
+        (CheckEndpoint.name, ""),
+        *after,
+    ]
     rolling = [((HandOverVirtualIP.name, name), ("start-balancers", "nginx", name)) for name in HOSTS]
     assert phases("haproxy", "nginx") == [first, *(phase for pair in rolling for phase in pair), *after]
 
@@ -159,7 +165,7 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
 async def test_nodes_switch_only_in_the_window(fleet: Fleet, to: LoadBalancer) -> None:
     arguments = LoadBalancerArguments(to, "haproxy", gate=GateSettings(windows=("Sun 01:00-02:00",)))
     names = [phase.name for phase in OPERATION_TYPE.phases(arguments, fleet.coordinator)]
-    assert names[names.index("use-load-balancer") - 1] == "gate"
+    assert names[names.index("switch-endpoint") - 1] == "gate"
 
 
 async def test_an_external_endpoint_must_lead_to_this_cluster(fleet: Fleet, tmp_path: Path) -> None:
@@ -194,14 +200,15 @@ async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> No
 
     change(fleet, load_balancer="haproxy")
     arguments = LoadBalancerArguments("local", "haproxy", run_mode="docker")
-    OPERATION_TYPE.begin(arguments, coordinator)
+    coordinator.pki.ensure_cluster_keys("ECDSA-P256")
+    await AddEndpointSANs(arguments=arguments).run(coordinator)
     await until_done(fleet, StartBalancers(kind="haproxy", arguments=arguments, hosts=("w1",)))
     both = [*["static-pod"] * 3, "docker"]
     assert modes() == both
     new = requested(coordinator, arguments)
     change(fleet, load_balancer=new.load_balancer, components=new.components)
     assert modes() == both
-    await until_done(fleet, StopOldBalancers())
+    await until_done(fleet, StopOldEndpoint())
     assert modes() == ["", "", "", "docker"]
 
 
@@ -215,7 +222,7 @@ async def test_drained_api_server_is_removed_from_the_backends(fleet: Fleet) -> 
 
 async def until_done(fleet: Fleet, phase: Phase) -> None:
     """Poll the phase as the runner does, letting the fake hosts run between polls."""
-    while await phase.run(fleet.coordinator) is not DONE:
+    while not isinstance(await phase.run(fleet.coordinator), Done):
         await asyncio.sleep(0)
 
 
@@ -228,3 +235,12 @@ async def test_invalid_changes_are_refused(fleet: Fleet) -> None:
         OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
     assert "kfctl bundle create v1.36.2 --image docker.io/library/haproxy:" in caught.value.hint
     OPERATION_TYPE.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)
+    change(fleet, load_balancer="haproxy", endpoint="api.example:8443")
+    with pytest.raises(InvalidInput, match="8443 is the port of the load balancer"):
+        OPERATION_TYPE.check(LoadBalancerArguments("none", "haproxy", "api.example:8443"), fleet.coordinator)
+
+
+async def test_load_balancers_are_left_alone_if_only_the_endpoint_changes(fleet: Fleet) -> None:
+    change(fleet, load_balancer="haproxy")
+    phases = OPERATION_TYPE.phases(LoadBalancerArguments("haproxy", "haproxy", "api.example:8443"), fleet.coordinator)
+    assert not {StartBalancers.name, HandOverVirtualIP.name} & {each.name for each in phases}
