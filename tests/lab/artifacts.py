@@ -95,9 +95,9 @@ def fetch_binaries(version: str) -> Path:
 
 
 def helm(version: str = CURRENT) -> Path:
-    """Return a real helm from conda-forge for a Kubernetes version: an old release for the oldest versions."""
-    old, new = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
-    return _unpacked(old if minor(version) < 24 else new) / "bin/helm"
+    """Return a real helm from conda-forge for a Kubernetes version: 3.9, 3.19, or from 1.35 Helm 4."""
+    old, third, fourth = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
+    return _unpacked(old if minor(version) < 24 else third if minor(version) < 35 else fourth) / "bin/helm"
 
 
 def prefetch(versions: Iterable[str]) -> None:

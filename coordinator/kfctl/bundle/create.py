@@ -82,8 +82,8 @@ class Contents:
         for name, version in chosen.items():
             if not re.fullmatch(r"none|v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
                 raise InvalidInput(f"{version!r} is not a version of {name}", "use a version such as 1.2.3, or none")
-        if not re.match(r"none|v?3\.", chosen[HELM]):
-            raise InvalidInput(f"cannot include Helm {chosen[HELM]}: expected Helm 3", "omit --helm")
+        if not re.match(r"none|v?[34]\.", chosen[HELM]):
+            raise InvalidInput(f"cannot include Helm {chosen[HELM]}: expected Helm 3 or 4", "omit --helm")
         if chosen[HELM] == "none" and self.config and self.config.has_charts:
             raise InvalidInput("cannot leave out Helm: cluster.yaml has charts", "omit --helm")
         if (chosen["containerd"] == "none") != (chosen["runc"] == "none"):
@@ -160,6 +160,9 @@ def _read_base(contents: Contents, directory: Path) -> Manifest | None:
         raise InvalidInput(
             f"cannot change the container runtime of {contents.base}", "omit --containerd, --runc and --cni-plugins"
         )
+    helm = next((each.version for each in base.artifacts if (each.kind, each.name) == ("binary", HELM)), "")
+    if is_same and helm and contents.helm.removeprefix("v") not in ("", helm):
+        raise InvalidInput(f"cannot change Helm {helm} of {contents.base}", "omit --helm")
     return base
 
 

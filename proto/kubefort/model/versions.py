@@ -240,7 +240,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "cri_socket_annotation": False,
         },
     ),
-    ((35, 0), {"pod_infra_image_flag": False, "helm": "3.21.4"}),
+    ((35, 0), {"pod_infra_image_flag": False, "helm": "4.2.4"}),
     # kubernetes#138957 (1.37) was backported to 1.36.1 and a late 1.35 patch. The binding also works for 1.36.0.
     ((35, 5), {"apiserver_kubelet_client_organization": ""}),
     ((36, 0), {"flexvolume_mount": False}),

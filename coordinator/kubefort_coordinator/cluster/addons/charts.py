@@ -200,6 +200,7 @@ async def _upgrade(
     await _prepare(coordinator, api, record, [ref for _, ref in await _located(api, record, objects)])
     for ref, uid in replaced.items():
         await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, uid)
+    has_new_kinds = len(await _located(api, record, [each for _, each in rendered])) < len(rendered)
     server = api.server
     try:
         with _session(coordinator, api, addon.timeout_seconds) as session:
@@ -213,6 +214,8 @@ async def _upgrade(
         coordinator.records.put_addon(await _observed(api, record, history))
         if api.server != server:
             raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
+        if has_new_kinds and not history:  # Helm 4 does not wait for the CRDs that it has just created (helm#32671)
+            raise NotServed(error.message) from error
         raise
 
 

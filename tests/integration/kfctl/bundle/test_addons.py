@@ -20,7 +20,7 @@ from kfctl.main import cli
 from kubefort.errors import InvalidInput
 from kubefort.model.addons import Chart
 from kubefort.model.bundle import Manifest
-from kubefort.model.versions import parse
+from kubefort.model.versions import DEFAULT, parse
 from kubefort.system import files
 
 from tests.lab import artifacts
@@ -84,7 +84,7 @@ class World:
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    helm, work = artifacts.helm(), tmp_path_factory.mktemp("world")
+    helm, work = artifacts.helm(DEFAULT), tmp_path_factory.mktemp("world")
     with docker_registry(work, work / "storage") as registry:
         world = World(registry)
         world.pinned = f"a.example/pinned@{[push(registry, name) for name in REPOSITORIES][-1]}"
@@ -156,7 +156,7 @@ def test_every_kind_of_add_on_is_collected(world: World, tmp_path: Path) -> None
 
 
 def images_of(file: Path, *api_versions: str) -> list[str]:
-    collector = Collector(Config.load(file, api_versions), parse(OLD), artifacts.helm(), file.parent, {}, print)
+    collector = Collector(Config.load(file, api_versions), parse(OLD), artifacts.helm(DEFAULT), file.parent, {}, print)
     return [str(each) for each in collector.collect({}).images]
 
 
@@ -215,4 +215,5 @@ def test_failure_leaves_no_bundle_and_keeps_the_base(world: World, tmp_path: Pat
         assert world.run(directory, f"--base={tmp_path / 'base'}", addons=[addon]).exit_code == 1
         assert not (directory / "manifest.json").exists()
     assert world.run(tmp_path / "base", f"--base={tmp_path / 'base'}").exit_code == 1
+    assert world.run(directory, f"--base={tmp_path / 'base'}", "--helm=4.0.0").exit_code == 1
     assert verify(tmp_path / "base") == base

@@ -203,7 +203,7 @@ def test_other_schemes_are_refused(tmp_path: Path) -> None:
         download.text(f"file://{tmp_path}/a")
 
 
-HELM = "/helm-v3.21.4-linux-amd64.tar.gz"
+HELM = "/helm-v4.2.4-linux-amd64.tar.gz"
 KUBEADM = b"""#!/bin/sh
 echo registry.k8s.io/etcd:3.6.13-0
 echo registry.k8s.io/coredns/coredns:v1.13.1

@@ -18,7 +18,8 @@ from kubefort.config import loader, manifests
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.addons import Addon, Chart
-from kubefort_coordinator.clients.helm import WORKSPACE
+from kubefort.system import files
+from kubefort_coordinator.clients.helm import WORKSPACE, Helm
 from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.cluster.addons import charts, drift
@@ -27,13 +28,12 @@ from kubefort_coordinator.phases import addons as phases
 from kubefort_coordinator.state.records.addons import AddonRecord, Release
 from msgspec.structs import replace
 
-from tests.lab import artifacts, conda
+from tests.lab import artifacts
 from tests.support.conformance.api_server import ApiServer, api_server
 from tests.support.coordinator.addons import DATA, Object, Site, site_of, thing
 
-HELM_4 = conda.Package(
-    "kubernetes-helm-4.2.0-h519d9b9_0.conda", "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b"
-)
+HELM = {"3.9": "v1.20.0", "3": "v1.34.0", "4": "v1.36.0"}
+"""A Helm version → a Kubernetes version for which the lab uses it."""
 PASSWORD = "s3cr3t-value"
 CLAIM = thing(
     "PersistentVolumeClaim",
@@ -81,14 +81,9 @@ async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ApiS
         yield running
 
 
-@pytest.fixture(
-    scope="module", params=["3", pytest.param("3.9", marks=pytest.mark.slow), pytest.param("4", marks=pytest.mark.slow)]
-)
-def helm(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if request.param == "4":
-        conda.unpack(HELM_4, directory := tmp_path_factory.mktemp("helm"))
-        return directory / "bin/helm"
-    return artifacts.helm() if request.param == "3" else artifacts.helm("v1.20.0")
+@pytest.fixture(scope="module", params=["4", *(pytest.param(each, marks=pytest.mark.slow) for each in ("3", "3.9"))])
+def helm(request: pytest.FixtureRequest) -> Path:
+    return artifacts.helm(HELM[request.param])
 
 
 @pytest.fixture
@@ -538,3 +533,44 @@ async def test_a_remote_chart_is_fetched_once(site: Site, source: str) -> None:
     site.write_bundle({})
     await site.apply(addon | {"values": {"text": "two"}})
     assert (await site.get("ConfigMap", "page"))["data"] == {"text": "two"}
+
+
+async def test_a_release_passes_between_helm_3_and_helm_4(server: ApiServer, tmp_path: Path) -> None:
+    """An upgrade of Kubernetes, or its rollback, can change the major version of the bundle's Helm."""
+    async with site_of(server, tmp_path, artifacts.helm(HELM["3"]), "two-helms") as site:
+        for number, major in enumerate("343"):
+            site.binary = artifacts.helm(HELM[major])
+            site.write_bundle({})
+            assert (await site.helm("version", "--short")).startswith(f"v{major}.")
+            page = config_map("page", **{f"key{number}": "", "text": major})
+            await site.apply(site.chart("web", page, config_map(f"only{number}"), instant_hook("pre-upgrade")))
+            assert (await site.get("ConfigMap", "page"))["data"] == page["data"]
+            assert ({*await site.config_maps()} - {"pre-upgrade"}, await site.reasons()) == (
+                {"page", f"only{number}"},
+                [],
+            )
+            await server.client.patch("ConfigMap", "page", {"data": {"text": "edited"}}, site.namespace)  # no conflict
+        await site.apply()
+        assert await statuses(site, "web") == []
+
+
+async def test_a_chart_can_use_its_own_crds(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another CRD has its plural name until helm has run, so the chart's CRD is established too late."""
+    api, group, upgrade = site.server.client, f"{site.namespace}.example", Helm.upgrade
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
+    spec = {"group": group, "scope": "Namespaced", "names": {"kind": "Toy", "plural": "toys"}, "versions": [version]}
+    crd = thing("CustomResourceDefinition", f"toys.{group}", "apiextensions.k8s.io/v1", spec=spec)
+    other = spec | {"names": {"kind": "Other", "plural": "others", "shortNames": ["toys"]}}
+    await api.apply(thing(crd["kind"], f"others.{group}", crd["apiVersion"], spec=other))
+
+    async def upgrade_and_release_the_name(*arguments: Any) -> None:
+        try:
+            await upgrade(*arguments)
+        finally:
+            await api.delete(crd["kind"], f"others.{group}", "", crd["apiVersion"])
+
+    monkeypatch.setattr(Helm, "upgrade", upgrade_and_release_the_name)
+    addon = site.chart("web", thing("Toy", "ball", f"{group}/v1"))
+    files.write(site.directory / "web/crds/toy.yaml", document.encode(crd))
+    await site.apply(addon)
+    assert await site.get("Toy", "ball", f"{group}/v1")
