@@ -9,6 +9,7 @@ from __future__ import annotations
 import faulthandler
 import os
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -24,6 +25,14 @@ _stderr = pytest.StashKey[int]()
 # The duration of an example depends on the machine's load, so Hypothesis must not judge it.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def every_release_is_supported() -> Iterator[None]:
+    """Fix the date of the support warnings, so that results do not change as releases reach their end of life."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kubefort.model.outdated.today", lambda: "2021-01-01")
+        yield
 
 
 def pytest_configure(config: pytest.Config) -> None:

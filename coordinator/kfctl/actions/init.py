@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kubefort.config import addon_files, host_files, loader
 from kubefort.config.loader import ClusterFile
+from kubefort.diagnosis import releases
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model import document
@@ -90,6 +91,8 @@ async def _init(
     last = await follow(lambda: client.states(operation.id), report, timeout)
     raise_unless_succeeded(last)
     await kubectl.set_up(report)
+    for each in releases.of_containerd(await client.overview(NO_HOSTS)):
+        report.note(f"warning: {each.message}; {each.detail}")
     commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
     report.result(_finished(last, commands), status="created", host=host, joinCommands=commands)
 

@@ -11,6 +11,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import newest_patch, sort_key
+from kubefort.model import outdated
 from kubefort.model.cluster import Cluster, LoadBalancer, VirtualIP
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.versions import DEFAULT, parse
@@ -99,7 +100,8 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     errors = [str(problem) for problem in found if problem.severity == "error"]
     if errors:
         raise InvalidInput("\n".join(errors), "run `kfctl config print-defaults` to see these cluster.yaml fields")
-    return cluster, [str(problem) for problem in found if problem.severity == "warning"]
+    warnings = [str(problem) for problem in found if problem.severity == "warning"]
+    return cluster, [*filter(None, (*warnings, outdated.warning("Kubernetes", version)))]
 
 
 def differences(one: Cluster, other: Cluster) -> list[str]:

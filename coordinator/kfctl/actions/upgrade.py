@@ -9,8 +9,10 @@ from pathlib import Path
 import click
 import msgspec
 from click.core import ParameterSource
+from kubefort.diagnosis.releases import problems as outdated_releases
 from kubefort.errors import Refused
 from kubefort.kubeadm import upgrades as rules
+from kubefort.model import outdated
 from kubefort.model.fleet import BRIEF_HOSTS, NO_HOSTS
 from kubefort.model.operation import (
     ComponentUpgradeArguments,
@@ -82,15 +84,16 @@ async def _start(
 async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
     """Print the newer bundles and releases. Return whether there is such a bundle."""
     async with connect(config) as client:
-        cluster = (await client.overview(NO_HOSTS)).cluster
+        overview = await client.overview(NO_HOSTS)
         bundles = [bundle.kubernetes_version for bundle in await client.bundles()]
-    if cluster is None:
+    if overview.cluster is None:
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
-    current = cluster.kubernetes_version
+    current = overview.cluster.kubernetes_version
+    warnings = ["; ".join(filter(None, (each.message, each.detail))) for each in outdated_releases(overview)]
     choices, releases = targets(parse(current), bundles), newer_releases(current, Patches(sources, _note))
     if output == "json":
         rows = [{"version": version, "blocker": why} for version, why in choices]
-        echo_json({"current": current, "targets": rows, "newerReleases": releases})
+        echo_json({"current": current, "targets": rows, "newerReleases": releases, "warnings": warnings})
         return bool(choices)
     click.echo(f"The cluster is at {current}.")
     click.echo("\nBundles on the coordinator:" if choices else "\nThe coordinator has no bundle of a newer version.")
@@ -102,6 +105,8 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
         click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
     if {*releases} - {*bundles}:
         click.echo("As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle.")
+    for warning in warnings:
+        click.echo(f"\nWarning: {warning}.")
     return bool(choices)
 
 
@@ -148,9 +153,10 @@ def _download_plan(target: Target) -> OperationState:
         "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
         f"`kfctl bundle create {target.downloads[0]}` and `kfctl bundle add`"
     )
+    warnings = (*filter(None, (outdated.warning("Kubernetes", target.version), unchecked)),)
     title = f"Upgrade to {target.version}"
     return OperationState(
-        "", "upgrade", title, "queued", phases=(*steps, PhaseState("upgrade", title)), warnings=(unchecked,)
+        "", "upgrade", title, "queued", phases=(*steps, PhaseState("upgrade", title)), warnings=warnings
     )
 
 

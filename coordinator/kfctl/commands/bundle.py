@@ -224,6 +224,7 @@ def create(
       # Create a bundle for ARM hosts that have their own containerd
       kfctl bundle create v1.36.7 --architecture arm64 --containerd none
     """
+    from kubefort.model import outdated
     from kubefort.model.bundle import read_manifest
 
     from kfctl.bundle.addons import Config
@@ -243,6 +244,11 @@ def create(
     architecture = architecture or (existing.architecture if existing else own_architecture())
     directory = output_dir or Path(f"bundle-{version}")
     contents = Contents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config)
+    containerd = (
+        "" if existing and existing.kubernetes_version == version else contents.releases().get("containerd", "")
+    )
+    for warning in filter(None, (outdated.warning("Kubernetes", version), outdated.warning("containerd", containerd))):
+        note(f"warning: {warning}")
     if dry_run:
         origins: tuple[str, ...] = (sources.registry, sources.binaries, sources.github, sources.helm)
         origins += tuple(str(Reference.parse(each)) for each in images)

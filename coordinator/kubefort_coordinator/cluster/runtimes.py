@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kubefort.errors import Refused
+from kubefort.model import outdated
 from kubefort.model.cluster import ContainerRuntime
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.status import RuntimeStatus
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import HostRecord
 from kubefort_coordinator.util.text import format_names
 
 
@@ -56,6 +58,25 @@ def require_source(coordinator: Coordinator, settings: ContainerRuntime) -> None
             raise Refused(f"cannot set containerRuntime.source to {settings.source}: {owner} has {found}", fix)
 
 
+def _after_upgrade(coordinator: Coordinator, version: str, host: HostRecord, runtime: RuntimeStatus) -> str:
+    """Return the version of the containerd that the host would use with Kubernetes `version`, or ""."""
+    artifacts = coordinator.publisher.artifacts(version, host) if runtime.bundled_containerd else ()
+    return version_of("containerd", artifacts) or runtime.own_containerd
+
+
+def support_warnings(coordinator: Coordinator, version: str) -> list[str]:
+    """Return a warning for each outdated containerd that hosts would use after an upgrade to `version`."""
+    hosts: dict[str, list[str]] = {}
+    for host in coordinator.hosts.members():
+        if runtime := reported(coordinator, host.name):
+            hosts.setdefault(_after_upgrade(coordinator, version, host, runtime), []).append(host.name)
+    return [
+        f"{format_names(names)}: {what}; {outdated.BACKPORTS}"
+        for containerd, names in hosts.items()
+        if (what := outdated.warning("containerd", containerd))
+    ]
+
+
 def require_for_upgrade(coordinator: Coordinator, version: str, ignored: Iterable[str]) -> None:
     """Raise Refused if the preflight check ContainerdVersion would stop a later upgrade to `version`."""
     failing: dict[str, list[str]] = {}
@@ -64,8 +85,7 @@ def require_for_upgrade(coordinator: Coordinator, version: str, ignored: Iterabl
         skipped = {each.lower() for each in (*ignored, *coordinator.publisher.spec(host.name).ignored_checks)}
         if runtime is None or skipped & {"containerdversion", "all"}:
             continue
-        offered = version_of("containerd", coordinator.publisher.artifacts(version, host))
-        found = (offered if runtime.bundled_containerd else "") or runtime.own_containerd
+        found = _after_upgrade(coordinator, version, host, runtime)
         if required := unmet_requirement(parse(version), found):
             failing.setdefault(f"containerd {found} (requires {required})", []).append(host.name)
         elif runtime.bundled_containerd and not found:

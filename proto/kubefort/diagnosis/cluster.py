@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from kubefort.diagnosis import hosts, vip
+from kubefort.diagnosis import hosts, releases, vip
 from kubefort.model.crash_signatures import explain
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
@@ -42,6 +42,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *_fleet_ca(overview),
         *_even_members(overview),
         *(_single_coordinator(overview) if advice else ()),
+        *(releases.problems(overview) if advice else ()),
     )
 
 

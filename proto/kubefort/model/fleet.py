@@ -61,6 +61,7 @@ class Traits(NamedTuple):
     kubernetes_version: str
     agent_version: str
     run_modes: tuple[tuple[str, RunMode], ...]
+    containerd_version: str
 
 
 class Row(NamedTuple):
@@ -99,7 +100,9 @@ def host_state(host: HostOverview, now: float) -> HostState:
 def row_of(host: HostOverview, now: float, version: str = "") -> Row:
     """`version` is the coordinator's, with which the agent's is compared."""
     status = host.status
-    traits = Traits(host.role, host.kubernetes_version, status.version if status else "", (*host.run_modes.items(),))
+    agent, runtime = (status.version, status.runtime) if status else ("", None)
+    containerd = (runtime.bundled_containerd or runtime.own_containerd) if runtime else ""
+    traits = Traits(host.role, host.kubernetes_version, agent, (*host.run_modes.items(),), containerd)
     expiries = [(each.not_after, each.name) for each in status.certificates if each.not_after > 0] if status else []
     return Row(
         host.name,
@@ -168,12 +171,13 @@ def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
 def select(rows: Sequence[Row], query: HostQuery) -> tuple[list[Row], FleetSummary]:
     """Return the rows that a query asks for, and the summary of all rows. Raises InvalidInput."""
     matched = matching(rows, query)
-    roles, kubernetes, agents = Counter[str](), Counter[str](), Counter[str]()
+    roles, kubernetes, agents, containerd = (Counter[str]() for _ in range(4))
     modes: dict[str, dict[RunMode, int]] = {}
     for traits, count in Counter([row.traits for row in rows]).items():
         roles[traits.role] += count
         kubernetes[traits.kubernetes_version] += count
         agents[traits.agent_version] += count
+        containerd[traits.containerd_version] += count
         for component, mode in traits.run_modes:
             counts = modes.setdefault(component, {})
             counts[mode] = counts.get(mode, 0) + count
@@ -185,6 +189,7 @@ def select(rows: Sequence[Row], query: HostQuery) -> tuple[list[Row], FleetSumma
         roles=dict(roles),
         kubernetes_versions=dict(kubernetes),
         agent_versions=dict(agents),
+        containerd_versions={version: count for version, count in containerd.items() if version},
         run_modes=modes,
         earliest_expiry=CertificateExpiry(first[1], first[0][1], first[0][0]) if first else None,
         not_found=tuple(sorted({*query.names} - {row.name for row in rows})) if query.names else (),

@@ -113,6 +113,8 @@ class Reason(enum.StrEnum):
     FLEET_CA_EXPIRING = "FleetCAExpiring"
     FLEET_CA_ROTATION_UNFINISHED = "FleetCARotationUnfinished"
     SINGLE_COORDINATOR = "SingleCoordinator"
+    KUBERNETES_OUTDATED = "KubernetesOutdated"
+    CONTAINERD_OUTDATED = "ContainerdOutdated"
 
     # From `kfctl doctor` itself.
     COORDINATOR_UNAVAILABLE = "CoordinatorUnavailable"

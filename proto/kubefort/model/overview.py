@@ -95,6 +95,7 @@ class FleetSummary(Document, frozen=True):
         matched: The hosts that match the query, before its offset and limit.
         not_found: The names in the query that no host has.
         agent_versions: Hosts that have not reported are counted under "".
+        containerd_versions: The containerd that Kubernetes uses. Hosts that have not reported are left out.
         run_modes: Component → run mode → hosts.
         earliest_expiry: The first to expire of all certificates that hosts have reported.
     """
@@ -108,6 +109,7 @@ class FleetSummary(Document, frozen=True):
     run_modes: dict[str, dict[RunMode, int]] = {}
     earliest_expiry: CertificateExpiry | None = None
     not_found: tuple[str, ...] = ()
+    containerd_versions: dict[str, int] = {}
 
 
 class SnapshotOverview(Document, frozen=True):

@@ -8,12 +8,14 @@ from functools import partial
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
+from kubefort.model import outdated
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
 
 from kubefort_coordinator import rollout
+from kubefort_coordinator.cluster import runtimes
 from kubefort_coordinator.cluster.snapshots import restore_tool
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
@@ -185,6 +187,8 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
     record = coordinator.records.require_cluster()
     found = [
         upgrades.untested_version_warning(parse(arguments.version)),
+        outdated.warning("Kubernetes", arguments.version),
+        *runtimes.support_warnings(coordinator, arguments.version),
         *first_lines([*_unreachable_warnings(arguments, coordinator)]),
     ]
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))

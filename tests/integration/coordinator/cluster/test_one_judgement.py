@@ -60,9 +60,10 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
     scrape = b"".join(await collect.fleet(coordinator)).decode()
 
     def reasons(found: list[dict[str, str]]) -> set[tuple[str, str]]:
-        """Leave out that an agent was late, which depends on the load of this machine."""
+        """Leave out what depends on the load of this machine, or on the date in another process."""
         late = (Reason.PENDING, Reason.AGENT_TIMEOUT, Reason.UNKNOWN)
-        return {(each["reason"], each["severity"]) for each in found if each["reason"] not in late}
+        dated = (Reason.KUBERNETES_OUTDATED, Reason.CONTAINERD_OUTDATED)
+        return {(each["reason"], each["severity"]) for each in found if each["reason"] not in (*late, *dated)}
 
     errors = (Reason.OPERATION_FAILED, Reason.VIP_NOT_RESPONDING, Reason.VIP_NOT_HELD)
     warnings = (Reason.HOST_PAUSED, Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING, Reason.SINGLE_COORDINATOR)

@@ -17,16 +17,18 @@ from kubefort.config import kubectl
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.firewall.rules import Rules
-from kubefort.model import document, host_files
+from kubefort.model import document, host_files, outdated
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.status import RuntimeStatus
 from kubefort.model.versions import DEFAULT, pinned
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
+from tests.support.kfctl.overviews import HOST as READY
 
 NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False)
 CLUSTER = msgspec.structs.replace(NEW, endpoint="10.0.0.1:6443")
@@ -105,6 +107,7 @@ async def test_init_runs_all_steps_in_order(
         "CreateToken",
         "Enrol",
         "WatchOperation",
+        "GetOverview",
         "CreateToken",
         "CreateToken",
     ]
@@ -116,6 +119,24 @@ async def test_init_runs_all_steps_in_order(
     output = capsys.readouterr().out
     assert "cluster is ready" in output
     assert output.count("kfctl join 10.0.0.1 --token") == 2
+
+
+async def test_init_warns_about_outdated_releases(
+    host: list[str],
+    fake: FakeCoordinator,
+    options: InitOptions,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(outdated, "today", lambda: "2026-12-28")
+    assert READY.status is not None
+    status = msgspec.structs.replace(READY.status, runtime=RuntimeStatus("1.6.20"))
+    fake.overview = Overview("9.9.9", 1000.0, hosts=(msgspec.structs.replace(READY, status=status),))
+    await init(options, 30, "text")
+    output = "".join(capsys.readouterr())
+    assert f"warning: {outdated.warning('Kubernetes', 'v1.36.2')}" in output
+    assert f"warning: {outdated.warning('containerd', '1.6.20')}" in output
+    assert output.count("warning: ") == 2
 
 
 async def test_pod_network_manifests_are_relative_to_cluster_yaml(

@@ -7,6 +7,7 @@ import asyncio
 import grpc.aio
 import pytest
 from kubefort.errors import Refused
+from kubefort.model import outdated
 from kubefort.model.operation import (
     ComponentUpgradeArguments,
     ConfigureArguments,
@@ -80,6 +81,18 @@ async def report_runtimes(running: Running, bundled: tuple[str, ...]) -> None:
             runtimes.reported(coordinator, name) == running.world.host_named(name).runtime for name in ALL_HOSTS
         )
     )
+
+
+async def test_an_upgrade_warns_about_what_would_be_out_of_support(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster(running)
+    await report_runtimes(running, ("w-1",))  # the new bundle has no containerd, so that of w-1 is not known
+    monkeypatch.setattr(outdated, "today", lambda: "2030-01-01")
+    state = await upgrade(running, options())
+    (containerd,) = (each for each in state.warnings if outdated.warning("containerd", "1.7.24") in each)
+    assert (state.status, "w-1" in containerd, "w-2" in containerd) == ("succeeded", False, True)
+    assert outdated.warning("Kubernetes", NEW) in state.warnings
 
 
 async def test_containerd_upgrade_changes_only_the_hosts_with_that_source(running: Running) -> None:

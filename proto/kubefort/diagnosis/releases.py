@@ -1,0 +1,27 @@
+"""Report the versions of Kubernetes and containerd in a cluster that should be replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kubefort.model import outdated
+from kubefort.model.health import Problem, Reason
+from kubefort.model.overview import Overview
+
+
+def problems(overview: Overview) -> Iterator[Problem]:
+    """Yield one warning for each such version, including those of hosts that an upgrade skipped."""
+    if overview.cluster is None:
+        return
+    for version in sorted({overview.cluster.kubernetes_version, *overview.summary.kubernetes_versions}):
+        if what := outdated.warning("Kubernetes", version):
+            yield Problem(Reason.KUBERNETES_OUTDATED, what, "", "kfctl upgrade plan", (), "warning", version)
+    yield from of_containerd(overview)
+
+
+def of_containerd(overview: Overview) -> Iterator[Problem]:
+    for version, count in sorted(overview.summary.containerd_versions.items()):
+        if what := outdated.warning("containerd", version):
+            detail = f"it runs on {count} host(s); {outdated.BACKPORTS}"
+            command = "kfctl nodes -o wide    # shows the hosts\nkfctl upgrade component containerd VERSION"
+            yield Problem(Reason.CONTAINERD_OUTDATED, what, detail, command, (), "warning", version)

@@ -1,0 +1,74 @@
+"""The warnings about a Kubernetes or containerd that is out of support or has a known fault."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from kubefort.model import outdated
+from kubefort.model.cluster import Cluster
+from kubefort.model.outdated import Product
+from kubefort.model.status import RuntimeStatus
+from kubefort.model.versions import DEFAULT, PATCHES, parse, pinned, rules
+from msgspec.structs import replace
+
+from tests.support.kfctl.cli import Kfctl
+from tests.support.kfctl.fake_coordinator import FakeCoordinator
+from tests.support.kfctl.overviews import FINE, HOST
+
+
+@pytest.fixture(autouse=True)
+def date(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outdated, "today", lambda: "2026-12-28")
+
+
+@pytest.mark.parametrize(
+    ("product", "version", "today", "warns"),
+    [
+        ("Kubernetes", "v1.35.11", "2027-02-28", False),
+        ("Kubernetes", "v1.35.11", "2027-03-01", True),
+        ("Kubernetes", "v1.36.0", "2026-12-28", True),
+        ("Kubernetes", "v1.36.2", "2026-12-28", True),
+        ("Kubernetes", "v1.36.3", "2026-12-28", False),
+        ("Kubernetes", "v1.99.0", "2099-01-01", False),
+        ("containerd", "1.7.24~ds1", "2026-09-30", False),
+        ("containerd", "1.7.24~ds1", "2026-10-01", True),
+        ("containerd", "2.3.6", "2026-12-28", True),
+        ("containerd", "2.3.10", "2026-12-28", False),
+        ("containerd", "", "2026-12-28", False),
+    ],
+)
+def test_warning(product: Product, version: str, today: str, warns: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outdated, "today", lambda: today)
+    assert bool(outdated.warning(product, version)) == warns
+
+
+def test_the_defaults_are_not_outdated_and_every_minor_version_has_a_date() -> None:
+    version = pinned(DEFAULT)
+    assert outdated.warning("Kubernetes", version) == ""
+    assert outdated.warning("containerd", rules(parse(version)).containerd) == ""
+    assert [*outdated.END_OF_LIFE["Kubernetes"]] == [f"1.{minor}" for minor in PATCHES]
+
+
+def test_doctor_and_plan_warn_but_status_does_not(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    assert HOST.status is not None
+    runtimes = (RuntimeStatus("1.6.20"), RuntimeStatus("1.7.24", "2.3.7"))
+    hosts = tuple(
+        replace(HOST, name=f"h{n}", kubernetes_version="v1.36.2", status=replace(HOST.status, runtime=each))
+        for n, each in enumerate(runtimes)
+    )
+    fake.overview = replace(FINE, cluster=Cluster("v1.36.2"), hosts=hosts)
+    doctor, status = kfctl("doctor", "-o", "json"), kfctl("status", "-o", "json")
+    found = [(each["reason"], each["subject"]) for each in json.loads(doctor.stdout) if "Outdated" in each["reason"]]
+    assert found == [("KubernetesOutdated", "v1.36.2"), ("ContainerdOutdated", "1.6.20")]
+    assert (doctor.exit_code, status.exit_code, "Outdated" in status.stdout) == (0, 0, False)
+    assert len(json.loads(kfctl("upgrade", "plan", "-o", "json").stdout)["warnings"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("words", "warnings"),
+    [("v1.36.7", 0), ("v1.36.2 --helm=3.21.4", 1), ("v1.34.3 --helm=4.2.0 --containerd=2.1.4", 2)],
+)
+def test_bundle_create_warns(kfctl: Kfctl, words: str, warnings: int) -> None:
+    result = kfctl("bundle", "create", *words.split(), "--dry-run")
+    assert (result.exit_code, result.stderr.count("warning: ")) == (0, warnings)
