@@ -272,7 +272,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     if split_endpoint(record.cluster.endpoint)[0] == host.address:
         raise Refused(
             f"cannot reset {host.name}: the other hosts use its address {host.address} as the API endpoint",
-            "reset the other hosts first, or pass --force",
+            "set `vip` or another `endpoint` with `kfctl apply`, reset the other hosts first, or pass --force",
         )
 
 

@@ -399,6 +399,9 @@ class WaitForKubeProxy(Phase):
     """Wait until the kube-proxy DaemonSet has rolled out on every node."""
 
     name: ClassVar[str] = "wait-for-kube-proxy"
+    timeout_hint: ClassVar[str] = (
+        "run `kfctl doctor`; a node that is off holds up the rollout, so start or remove it, then re-run the command"
+    )
 
     @property
     def title(self) -> str:
