@@ -1,15 +1,23 @@
 from __future__ import annotations
 
+import asyncio
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
+from kubefort.firewall.rules import for_host
 from kubefort.model import vip
 from kubefort.model.cluster import VirtualIP
+from kubefort.system import files
+from kubefort_agent.components import Context
+from kubefort_agent.components.network import virtual_ip
 from kubefort_agent.components.vip import VipConfig, interfaces, vip_file
 from kubefort_agent.host import Host
+from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.host.interfaces import interface_of
+from msgspec.structs import replace
 
 from tests.support.agent.specs import CP1, CP2, EXISTING, KEYS, VIP, make_cluster, make_spec
 
@@ -157,3 +165,30 @@ async def test_missing_secret_is_a_diff(root: Path) -> None:
     resource = VipConfig(make_spec(make_cluster(vip=VIP), vip_keys=KEYS[:1]), VIP)
     (line,) = await resource.diff(Host(root=root))
     assert "vip-key-1 is missing" in line
+
+
+@pytest.mark.parametrize("current", [VIP, None])
+def test_other_virtual_ips_are_held_and_let_through_the_firewall(current: VirtualIP | None) -> None:
+    other = VirtualIP("10.30.0.101", vrid=77)
+    spec = replace(make_spec(make_cluster(vip=current)), stage="node", other_vips=(other,))
+    (config,) = (each for each in virtual_ip(Context(spec, HostFacts())) if isinstance(each, VipConfig))
+    file, served = vip_file(spec, config.vip, "eth0", {}), [each for each in (current, other) if each]
+    assert {*file.addresses} == {f"{each.address}/32" for each in served}
+    assert file.vrids == tuple(each.vrid for each in served)
+    assert for_host(spec).vrrp
+    assert {each.address for each in served} < {*for_host(spec).addresses}
+
+
+async def test_removing_the_virtual_ip_makes_a_running_process_leave(tmp_path_factory: pytest.TempPathFactory) -> None:
+    host, seen = Host(root=tmp_path_factory.mktemp("h")), []
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        seen.append((json.loads(await reader.readline())["command"], host.path(vip.CONFIG_PATH).exists()))
+        writer.close()
+
+    host.path(vip.SOCKET_PATH).parent.mkdir(parents=True)
+    files.write(host.path(vip.CONFIG_PATH), "{}")
+    async with await asyncio.start_unix_server(answer, host.path(vip.SOCKET_PATH)):
+        for step in await VipConfig(make_spec(), VIP).undo(host):
+            await step.run(host)
+    assert seen == [("leave", False)]
