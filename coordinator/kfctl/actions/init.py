@@ -18,7 +18,7 @@ from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.bundle import MANIFEST, read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.fleet import NO_HOSTS
-from kubefort.model.health import COMPLETE_PHASE
+from kubefort.model.health import ALLOW_WORKLOADS, COMPLETE_PHASE
 from kubefort.model.host_files import with_sources
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import Overview
@@ -44,6 +44,10 @@ from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, repo
 INSTALL_PLUGIN = (
     "The control plane is running. Nodes are not Ready until you install a network plugin, such as Calico, Cilium or\n"
     "flannel. Configure it with the pod subnet that `kfctl status` shows, then run `kubectl apply -f PLUGIN.yaml`."
+)
+NO_WORKLOAD_HOST = (
+    "ordinary pods have nowhere to run until a worker joins. To run them on the control-plane hosts, set\n"
+    f"controlPlaneWorkloads, like `kfctl init --control-plane-workloads` does for a new cluster:\n{ALLOW_WORKLOADS}"
 )
 
 
@@ -94,7 +98,14 @@ async def _init(
     for each in releases.of_containerd(await client.overview(NO_HOSTS)):
         report.note(f"warning: {each.message}; {each.detail}")
     commands = {role: await join_command(client, role) for role in (CONTROL_PLANE, WORKER)}
+    if _lacks_workload_host(await client.overview(NO_HOSTS)):
+        report.note(f"warning: {NO_WORKLOAD_HOST}")
     report.result(_finished(last, commands), status="created", host=host, joinCommands=commands)
+
+
+def _lacks_workload_host(overview: Overview) -> bool:
+    cluster = overview.cluster
+    return cluster is not None and not cluster.control_plane_workloads and not overview.summary.roles.get(WORKER)
 
 
 async def invite(client: Client, address: str, others: Sequence[HostEntry], report: Reporter) -> None:

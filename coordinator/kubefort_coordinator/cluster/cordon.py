@@ -6,6 +6,7 @@ import asyncio
 
 import msgspec
 from kubefort.errors import KubefortError
+from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
 from kubefort.model.versions import parse
 from kubefort.system import log
@@ -21,6 +22,8 @@ LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
 BATCH_DELAY_S = 0.1
 SAMPLED_PODS = 5000
+NO_NODE_TIMEOUT_S = 20.0
+"""The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
 
 
 async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
@@ -66,39 +69,80 @@ async def release(coordinator: Coordinator, name: str) -> None:
         coordinator.publisher.update_host(name, cordon=None)
 
 
+async def is_only_node(coordinator: Coordinator) -> bool:
+    """Return whether the cluster has one node, so that its pods cannot move. Nodes that joined with kubeadm count."""
+    return len(coordinator.hosts.members()) == 1 and len(await coordinator.kubernetes().list("Node")) == 1
+
+
+async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+    """Cordon and drain a node for maintenance. Returns what to wait for, or "". Raises like `evict_pods`.
+
+    The only node is left as it is: a drain would just stop its pods for longer, including those that the node needs to
+    become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
+    """
+    if await is_only_node(coordinator):
+        return ""
+    await hold(coordinator, name)
+    return await evict_pods(coordinator, name, settings)
+
+
 async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
     """Evict the pods of a cordoned node, once its Service addresses have moved. Returns what to wait for, or "".
 
     Raises KubefortError if a pod must not be evicted, or if the drain times out and `settings.on_timeout` is "stop".
+    It times out after NO_NODE_TIMEOUT_S if only another node could help.
     """
     if wait := move_away(coordinator, name):
         return wait
     kubernetes = coordinator.kubernetes()
     pods = await drain.pods_of(kubernetes, name)
-    remaining = settings.timeout_s - coordinator.timers.elapsed("drain", name)
-    if not pods or (remaining <= 0 and settings.on_timeout == "ignore"):
+    elapsed = coordinator.timers.elapsed("drain", name)
+    no_node = await _lacks_node(coordinator, name, pods) if elapsed >= NO_NODE_TIMEOUT_S / 2 else ""
+    is_futile = coordinator.timers.elapsed("no-node", name, active=bool(no_node)) >= NO_NODE_TIMEOUT_S / 2
+    timed_out = is_futile or elapsed >= settings.timeout_s
+    if not pods or (timed_out and settings.on_timeout == "ignore"):
         return ""
-    if remaining <= 0 and settings.on_timeout == "delete":
+    if timed_out and settings.on_timeout == "delete":
         return _first(await drain.delete(kubernetes, pods))
-    refusals = [blocker for pod in pods if (blocker := drain.eviction_blocker(pod, settings))]
-    if refusals:
+    require_evictable(name, pods, settings)
+    record = coordinator.records.require_cluster()
+    oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
+    waits = await drain.evict(kubernetes, pods, oldest)
+    if timed_out:
+        coordinator.timers.reset("drain", name)
+        instead = "" if settings.scheduled else ", or pass --on-drain-timeout=delete or =ignore"
+        why = f"{no_node}, so there is no use in" if is_futile else f"timed out after {settings.timeout_s:.0f} s"
+        add = "add or uncordon a node" if is_futile else "add replicas"
+        raise KubefortError(
+            f"cannot drain node {name}: {why} waiting for {_first(waits)}",
+            f"{add} or relax the PodDisruptionBudget{instead}; then resume",
+        )
+    return _first(waits)
+
+
+async def _lacks_node(coordinator: Coordinator, name: str, pods: list[Object]) -> str:
+    """Return why the pods that are left on a node wait for a node that does not exist, or "" if they may not.
+
+    A pod that terminates frees resources, and a node that another drain holds will return.
+    """
+    if not pods or any("deletionTimestamp" in pod["metadata"] for pod in pods):
+        return ""
+    if await is_only_node(coordinator):
+        return "the cluster has no other node"
+    reason = await drain.unschedulable_replacement(coordinator.kubernetes(), pods[0])
+    others = (host for host in coordinator.records.hosts() if host.name != name)
+    return "" if not reason or any(host.cordon and not host.cordon.keep for host in others) else reason
+
+
+def require_evictable(name: str, pods: list[Object], settings: DrainSettings) -> None:
+    """Raise KubefortError if one of a node's pods, or its data, would be lost and `settings` do not allow that."""
+    if refusals := [blocker for pod in pods if (blocker := drain.eviction_blocker(pod, settings))]:
         instead = "re-run the command with the flag that allows evicting them"
         if settings.scheduled:
             instead = "change rebootSchedule with `kfctl apply`; then resume"
         raise KubefortError(
             f"cannot drain node {name}: {'; '.join(refusals[:5])}", f"move or delete these pods, or {instead}"
         )
-    record = coordinator.records.require_cluster()
-    oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
-    waits = await drain.evict(kubernetes, pods, oldest)
-    if remaining <= 0:
-        coordinator.timers.reset("drain", name)
-        instead = "" if settings.scheduled else ", or pass --on-drain-timeout=delete or =ignore"
-        raise KubefortError(
-            f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {_first(waits)}",
-            f"add replicas or relax the PodDisruptionBudget{instead}; then resume",
-        )
-    return _first(waits)
 
 
 async def blockers(coordinator: Coordinator, settings: DrainSettings) -> list[str]:

@@ -80,8 +80,7 @@ class DrainNode(Phase):
 
 async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
     """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or "" when done."""
-    await cordons.hold(coordinator, name)
-    wait = await cordons.evict_pods(coordinator, name, settings)
+    wait = await cordons.vacate(coordinator, name, settings)
     host = coordinator.records.require_host(name)
     if not wait and host.etcd is not None:  # after the drain, which may take hours
         wait = await etcd_members.prepare_stop(coordinator, host)

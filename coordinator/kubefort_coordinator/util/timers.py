@@ -13,6 +13,7 @@ Purpose = Literal[
     "forced-reset",
     "healthy",
     "import-failed",
+    "no-node",
     "paused-not-converged",
     "reboot",
     "service-addresses",

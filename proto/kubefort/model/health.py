@@ -16,6 +16,12 @@ PLUGIN_PHASE = "check-network-plugin"
 COMPLETE_PHASE = "complete-bootstrap"
 """The phase of `init` after which the cluster accepts other operations. Add-ons are installed after it."""
 
+ALLOW_WORKLOADS = (
+    "echo '{apiVersion: kubefort.dev/v1, kind: Cluster, controlPlaneWorkloads: true}' >workloads.yaml\n"
+    "kfctl apply -f workloads.yaml"
+)
+"""The commands that let the control-plane hosts of any cluster run workloads."""
+
 CHECK_INTERVAL_S = 60.0
 """Each agent checks its host at least this often."""
 MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
@@ -49,6 +55,7 @@ class Reason(enum.StrEnum):
     ADDON_FAILED = "AddonNotInstalled"
     ADDON_MODIFIED = "AddonModified"
     NODE_NOT_READY = "NodeNotReady"
+    NO_SCHEDULABLE_NODE = "NoSchedulableNode"
     NETWORK_PLUGIN_MISSING = "NetworkPluginMissing"
     POLICY_NOT_ENFORCED = "NetworkPolicyNotEnforced"
     POD_SUBNET_LOW = "PodSubnetAlmostFull"

@@ -20,20 +20,14 @@ def _is_emulated(operator: Operator) -> bool:
     return any(host.time_factor > 1 for host in operator.hosts)
 
 
-def deploy(operator: Operator) -> str:
+def deploy(operator: Operator, *, tolerant: bool = True) -> str:
     """Deploy a workload that tolerates rolling restarts, and return the address of its Service.
 
     An evicted pod serves on until every kube-proxy has stopped sending it connections.
     """
-    budget = {
-        "apiVersion": "policy/v1",
-        "kind": "PodDisruptionBudget",
-        "metadata": {"name": services.NAME},
-        "spec": {"minAvailable": MIN_AVAILABLE, "selector": {"matchLabels": {"app": services.NAME}}},
-    }
-    pods = services.deployment(replicas=REPLICAS, pre_stop_s=15 if _is_emulated(operator) else 5)
+    pods = services.deployment(replicas=REPLICAS, pre_stop_s=15 if _is_emulated(operator) else 5, tolerant=tolerant)
     checks.system_pods_ready(operator, 900)
-    services.apply(operator, pods, budget, services.service())
+    services.apply(operator, pods, services.budget(MIN_AVAILABLE), services.service())
     operator.kubectl("rollout", "status", f"deployment/{services.NAME}", "--timeout=600s", timeout=620)
     address = services.address_of(operator)
     pages = lambda: all(services.fetch(address, timeout=10) == services.PAGE for _ in range(20))  # noqa: E731
@@ -45,7 +39,7 @@ def boot_id(host: Host) -> str:
     return host.read("/proc/sys/kernel/random/boot_id").strip()
 
 
-def _reboot_all(operator: Operator, timeout: float) -> None:
+def reboot_all(operator: Operator, timeout: float, interval: float = 5) -> None:
     """Start the operation and follow it. kfctl ends with its host, so ask the coordinator, whenever that is up."""
     states: list[Any] = []
     shown: set[tuple[str, str]] = set()
@@ -65,7 +59,7 @@ def _reboot_all(operator: Operator, timeout: float) -> None:
         return bool(states) and all(state["status"] not in ("queued", "running") for state in states)
 
     with BackgroundCommand(operator.first, "kfctl", "node", "reboot", "--all", "--yes") as command:
-        until("the rolling reboot ends", ended, timeout, interval=5)
+        until("the rolling reboot ends", ended, timeout, interval=interval)
     assert {state["status"] for state in states} == {"succeeded"}, [state.get("error") for state in states]
 
 
@@ -79,7 +73,7 @@ def without_downtime(operator: Operator, address: str) -> None:
     with load:
         try:
             with visitors, Available(load, services.NAME) as available, operator.steps.step("reboot all hosts"):
-                _reboot_all(operator, 2400 if emulated else 900)
+                reboot_all(operator, 2400 if emulated else 900)
                 time.sleep(5)  # addresses may return to the last host
             load.settle()
         finally:

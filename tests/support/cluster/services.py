@@ -49,8 +49,13 @@ def apply(operator: Operator, *items: Any) -> None:
     operator.kubectl("apply", "--validate=false", "-f", "-", stdin=manifest.encode(), timeout=180)
 
 
-def deployment(name: str = NAME, replicas: int = 1, node: str = "", pre_stop_s: int = 0) -> dict[str, Any]:
-    """Return a Deployment of SERVER, on `node` or spread over all nodes. Pods serve `pre_stop_s` after an eviction."""
+def deployment(
+    name: str = NAME, replicas: int = 1, node: str = "", pre_stop_s: int = 0, *, tolerant: bool = True
+) -> dict[str, Any]:
+    """Return a Deployment of SERVER, on `node` or spread over all nodes. Pods serve `pre_stop_s` after an eviction.
+
+    `tolerant` pods also run on tainted control-plane nodes.
+    """
     labels = {"app": name}
     container: dict[str, Any] = {
         "name": NAME,
@@ -64,7 +69,7 @@ def deployment(name: str = NAME, replicas: int = 1, node: str = "", pre_stop_s: 
     spread = {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "ScheduleAnyway"}
     pod = {
         "terminationGracePeriodSeconds": pre_stop_s + 5,
-        "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],
+        "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}] if tolerant else [],
         "topologySpreadConstraints": [{**spread, "labelSelector": {"matchLabels": labels}}],
         "nodeSelector": {"kubernetes.io/hostname": node} if node else {},
         "containers": [container],
@@ -72,6 +77,12 @@ def deployment(name: str = NAME, replicas: int = 1, node: str = "", pre_stop_s: 
     template = {"metadata": {"labels": labels}, "spec": pod}
     spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}
+
+
+def budget(min_available: int) -> dict[str, Any]:
+    """Return a PodDisruptionBudget for the pods of `deployment`."""
+    spec = {"minAvailable": min_available, "selector": {"matchLabels": {"app": NAME}}}
+    return {"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": NAME}, "spec": spec}
 
 
 def service(name: str = NAME, **spec: Any) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
+from kubefort.model.text import quoted
 from kubefort.model.versions import Version
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
@@ -77,6 +78,19 @@ def eviction_blocker(pod: Object, settings: DrainSettings) -> str:
 async def pods_of(kubernetes: KubernetesClient, node: str) -> list[Object]:
     """Return the pods on a node that a drain evicts."""
     return evictable(await kubernetes.list("Pod", fields=f"spec.nodeName={node}"))
+
+
+async def unschedulable_replacement(kubernetes: KubernetesClient, pod: Object) -> str:
+    """Return why the scheduler finds no node for another pod of this pod's controller, or "" if there is none such."""
+    owners = pod["metadata"].get("ownerReferences")
+    pending = await kubernetes.list("Pod", pod["metadata"]["namespace"], fields="spec.nodeName=") if owners else []
+    for other in (each for each in pending if each["metadata"].get("ownerReferences") == owners):
+        status = other.get("status") or {}
+        for condition in status.get("conditions") or ():
+            if condition.get("reason") == "Unschedulable" and not status.get("nominatedNodeName"):
+                why = quoted("the scheduler says", condition.get("message", ""))
+                return f"no node accepts pod {full_name(other)} {why}"
+    return ""
 
 
 async def evict(kubernetes: KubernetesClient, pods: Iterable[Object], oldest: Version) -> list[str]:

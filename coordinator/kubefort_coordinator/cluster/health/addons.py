@@ -13,12 +13,13 @@ from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
-from kubefort.model.health import Problem, Reason
+from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
+from kubefort_coordinator.clients.kubernetes.node_labels import is_role_taint
 from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.cluster.health.host_health import pod_ready
 from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
@@ -32,6 +33,7 @@ MANY = 50
 """Of more Nodes or pods than this, only a table is read, and then SAMPLES of the objects that are not ready."""
 SAMPLES = 8
 
+_CORDONED = "node.kubernetes.io/unschedulable"
 _CANNOT_START = (
     *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
     *("CreateContainerConfigError", "CreateContainerError", "RunContainerError"),
@@ -214,10 +216,12 @@ async def check_nodes(
     """
     states: dict[str, tuple[bool, str]] = {}
     bare: set[str] = set()
+    barriers: dict[str, list[Object]] = {}
 
     def note(nodes: Sequence[Object]) -> None:
         states.update({node["metadata"]["name"]: readiness(node) for node in nodes})
         bare.update(node["metadata"]["name"] for node in nodes if external and lacks_plugin(node))
+        barriers.update({node["metadata"]["name"]: _barriers(node) for node in nodes})
 
     if len(members) > MANY:
         for name, status in await api.table("Node", ("Name", "Status")):
@@ -229,7 +233,7 @@ async def check_nodes(
     else:
         async for page in api.pages("Node"):
             note(page)
-    found = []
+    found = [_no_schedulable_node(barriers)] if barriers and all(map(barriers.get, states)) else []
     if hosts := tuple(name for name in members if name in bare):
         found.append(plugin_missing(hosts))
         members = [name for name in members if name not in bare]
@@ -244,6 +248,27 @@ async def check_nodes(
         detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
         found.append(Problem(Reason.NODE_NOT_READY, message, detail, command, hosts, "warning"))
     return found + await _check_serving_requests(api, {name for name in states if name not in known})
+
+
+def _barriers(node: Object) -> list[Object]:
+    """Return the taints that keep ordinary pods off a node, except those that stand for its conditions."""
+    taints = (each for each in (node.get("spec") or {}).get("taints") or () if each["effect"] != "PreferNoSchedule")
+    return [each for each in taints if each["key"] == _CORDONED or not each["key"].startswith("node.kubernetes.io/")]
+
+
+def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
+    """Name the fix for the node that is closest to accepting pods. The cluster itself works, so only warn."""
+    name = min(barriers, key=lambda each: (len(barriers[each]), barriers[each][0]["key"] != _CORDONED))
+    keys = [each["key"] for each in barriers[name]]
+    commands = [
+        f"kfctl node uncordon {name}" if key == _CORDONED else f"kfctl node taint {name} {key}-" for key in keys
+    ]
+    if all(map(is_role_taint, barriers[name])):
+        commands = [f"{ALLOW_WORKLOADS}    # runs pods on the control-plane hosts"]
+    commands.append("kfctl token create --role worker    # or add a worker")
+    message = "ordinary pods have nowhere to run: every node is tainted or cordoned"
+    detail = f"{name} has the taint {' and '.join(keys)}"
+    return Problem(Reason.NO_SCHEDULABLE_NODE, message, detail, "\n".join(commands), severity="warning")
 
 
 async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str]) -> list[Problem]:

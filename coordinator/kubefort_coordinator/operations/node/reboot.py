@@ -24,6 +24,7 @@ from kubefort.model.status import NodeStatus
 from msgspec.structs import replace
 
 from kubefort_coordinator import rollout
+from kubefort_coordinator.clients.kubernetes.drain import pods_of
 from kubefort_coordinator.cluster import cordon, etcd_members
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
@@ -85,7 +86,7 @@ def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[
         elif cluster.vip is None and cluster.load_balancer != "external":
             yield f"the cluster has no virtual IP: {cluster.endpoint} will be unavailable while its host reboots"
     if len(coordinator.hosts.members()) == 1:
-        yield "the cluster has only one node: its pods will not run until it is back"
+        yield "the cluster has only one node: its pods stop until it is back, whatever their PodDisruptionBudgets"
     own = [host.name for host in hosts if host.address == coordinator.records.settings().address]
     if own and coordinator.store_kind == "sqlite":
         yield f"{own[0]} runs the only coordinator: the rollout continues, and kfctl works again, when it has booted"
@@ -272,6 +273,8 @@ class RebootNodes(BatchPhase):
         settings = self.arguments.drain
         if self.arguments.scheduled:  # read again, so that a resume follows a corrected cluster.yaml
             settings = drain_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
+        if await cordon.is_only_node(coordinator):  # it is not drained, but its shutdown ends the pods all the same
+            cordon.require_evictable(name, await pods_of(coordinator.kubernetes(), name), settings)
         wait = await drain.drain_host(coordinator, name, settings)
         if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
             # The gate was passed before the drain and the update, which may have taken hours.

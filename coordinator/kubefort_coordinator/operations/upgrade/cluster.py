@@ -194,6 +194,8 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
     if unsupported := unknown(record.cluster, arguments.version):
         found.append(f"{arguments.version} does not support {', '.join(unsupported)}, which will be omitted")
+    if len(coordinator.hosts.members()) == 1:
+        found.append("the cluster has only one node, which is not drained: the new kubelet may restart its containers")
     return tuple(filter(None, [*found, *downtime_warning(coordinator)]))
 
 

@@ -247,8 +247,7 @@ class UpgradeComponent(ChangeHosts):
         if self.component == "etcd":
             return await host_health.may_stop(coordinator, host.name, "etcd")
         if not host.containerd:
-            await cordon.hold(coordinator, host.name)
-            wait = await cordon.evict_pods(coordinator, host.name, self.settings)
+            wait = await cordon.vacate(coordinator, host.name, self.settings)
             # etcd keeps running, so do not transfer its leadership, which could fail a write.
             if not wait and host.etcd is not None:
                 wait = await health_gates.etcd(coordinator, HealthBaseline())

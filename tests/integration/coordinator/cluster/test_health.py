@@ -15,7 +15,7 @@ from kfctl.output.status import hosts as hosts_table
 from kubefort.diagnosis.cluster import findings
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
-from kubefort.model.health import BUSY_GRACE_S, HostHealth
+from kubefort.model.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
 from kubefort.model.operation import DrainSettings, NodeArguments, OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
@@ -426,3 +426,16 @@ async def test_a_node_that_joined_with_kubeadm_and_is_not_ready_is_a_warning(
     approved = {"metadata": {"name": "b", "creationTimestamp": "2"}, "status": {"conditions": [{"type": "Approved"}]}}
     running.fakes.kubernetes.listed.append({**request, **approved})
     assert await reasons(running) == [("NodeNotReady", "warning", "foreign")]
+
+
+async def test_a_cluster_whose_nodes_all_refuse_ordinary_pods_gets_a_warning(running: Running) -> None:
+    await bootstrap(running)
+    for key, effect, fix in (
+        ("node.kubernetes.io/unschedulable", "NoSchedule", "kfctl node uncordon w-1"),
+        ("gpu", "NoExecute", ALLOW_WORKLOADS),
+        ("gpu", "PreferNoSchedule", ""),
+        ("node.kubernetes.io/disk-pressure", "NoSchedule", ""),
+    ):
+        running.fakes.kubernetes.nodes["w-1"]["spec"]["taints"] = [{"key": key, "effect": effect}]
+        found = [(each.reason, each.severity, fix in each.command) for each in findings(await checked(running))]
+        assert found == ([("NoSchedulableNode", "warning", True)] if fix else [])

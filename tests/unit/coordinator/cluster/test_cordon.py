@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -40,3 +41,47 @@ async def test_drain_timeout_uses_monotonic_time(tmp_path: Path) -> None:
     await cordon.evict_pods(coordinator, "w1", settings)
     assert kubernetes.log[-1] == "delete web"
     await fleet.close()
+
+
+@pytest.fixture
+async def blocked(tmp_path: Path) -> AsyncIterator[tuple[Fleet, FakeKubernetes]]:
+    """Provide a cluster in which a budget protects the pod on w1, and no node accepts the pod's twin."""
+    fleet, kubernetes = Fleet(tmp_path), FakeKubernetes()
+    coordinator: Any = fleet.coordinator
+    coordinator.kubernetes = kubernetes.of
+    kubernetes.coordinators.append(coordinator)
+    status = {"conditions": [{"type": "PodScheduled", "reason": "Unschedulable", "message": "0/4 nodes"}]}
+    twin = {"metadata": {**WEB["metadata"], "name": "twin"}, "spec": {"nodeName": ""}, "status": status}
+    kubernetes.pods += [WEB, twin]
+    kubernetes.budgets["web"] = "no"
+    yield fleet, kubernetes
+    await fleet.close()
+
+
+async def drain_for_a_minute(fleet: Fleet, settings: DrainSettings) -> str:
+    for _ in range(12):
+        fleet.passed += 5
+        if not (wait := await cordon.vacate(fleet.coordinator, "w1", settings)):
+            break
+    return wait
+
+
+async def test_drain_does_not_wait_for_a_node_that_does_not_exist(blocked: tuple[Fleet, FakeKubernetes]) -> None:
+    fleet, kubernetes = blocked
+    with pytest.raises(KubefortError, match=r"shop/twin.*0/4 nodes.*shop/web"):
+        await drain_for_a_minute(fleet, DrainSettings(600.0))
+    assert WEB in kubernetes.pods
+    assert await drain_for_a_minute(fleet, DrainSettings(600.0, "delete")) == ""
+    assert WEB not in kubernetes.pods
+
+
+@pytest.mark.parametrize("hope", ["another drain ends", "preemption", "the pod is unrelated"])
+async def test_drain_waits_while_a_node_may_turn_up(blocked: tuple[Fleet, FakeKubernetes], hope: str) -> None:
+    fleet, kubernetes = blocked
+    if hope == "another drain ends":
+        await cordon.hold(fleet.coordinator, "cp2")
+    elif hope == "preemption":
+        kubernetes.pods[1]["status"]["nominatedNodeName"] = "cp2"
+    else:
+        kubernetes.pods[1]["metadata"]["ownerReferences"] = [{"kind": "Job", "controller": True}]
+    assert await drain_for_a_minute(fleet, DrainSettings(600.0)) == "pod shop/web to be evicted (no)"

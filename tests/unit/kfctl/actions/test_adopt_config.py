@@ -13,6 +13,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
 from kubefort.kubeadm.flags import HOST_ADDRESS
 from kubefort.model.cluster import Volume
+from kubefort.model.versions import ROLE_KEYS
 
 from tests.support.kfctl.kubeadm import found
 from tests.support.kubeadm.cases import fragment
@@ -53,6 +54,14 @@ def test_both_flag_formats_are_read_and_volumes_default_to_writable(flags: objec
 def test_endpoint_is_preserved(configured: str, endpoint: str, balancer: str) -> None:
     file = read(controlPlaneEndpoint=configured)
     assert (file.endpoint, file.load_balancer) == (endpoint, balancer)
+
+
+@pytest.mark.parametrize(("key", "workloads"), [("gpu", True), *((key, False) for key in ROLE_KEYS)])
+def test_a_control_plane_without_its_taint_goes_on_running_workloads(key: str, workloads: bool) -> None:
+    state = found()
+    for node in state.nodes:
+        node["spec"] = {"taints": [{"key": key, "effect": "NoSchedule"}]}
+    assert cluster_file(state).get("controlPlaneWorkloads", False) == workloads
 
 
 def test_external_etcd_has_external_ca() -> None:

@@ -110,6 +110,7 @@ async def test_init_runs_all_steps_in_order(
         "GetOverview",
         "CreateToken",
         "CreateToken",
+        "GetOverview",
     ]
     assert bootstrap_request(fake) == BootstrapArguments(NEW, "cp1")
     own, *others = fake.requests("CreateToken")
@@ -187,6 +188,15 @@ async def test_init_starts_new_bootstrap_after_last_host_was_removed(
     fake.overview = msgspec.structs.replace(overview("succeeded"), cluster=None, hosts=())
     await init(options, 30, "text")
     assert bootstrap_request(fake).first == "cp1"
+
+
+@pytest.mark.parametrize("workloads", [True, False])
+async def test_init_says_if_pods_have_nowhere_to_run(
+    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str], workloads: bool
+) -> None:
+    fake.overview = overview("running", msgspec.structs.replace(CLUSTER, control_plane_workloads=workloads))
+    await init(options, 30, "text")
+    assert ("controlPlaneWorkloads: true" in capsys.readouterr().out) != workloads
 
 
 async def test_a_second_init_follows_the_running_bootstrap(

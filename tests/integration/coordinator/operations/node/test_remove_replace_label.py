@@ -96,7 +96,8 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     monkeypatch.setattr("kubefort_coordinator.operations.lifecycle.reset.OFFLINE_AFTER_S", 0.0)
     await running.bootstrap()
     world, etcd = running.world, running.fakes.etcd
-    await running.end((await running.start("label", LabelArguments("cp-3", NodeChange({"rack": "7"})))).id)
+    change = NodeChange({"rack": "7"}, untaint=("node-role.kubernetes.io/control-plane",))
+    await running.end((await running.start("label", LabelArguments("cp-3", change))).id)
     replace = ResetArguments("cp-3", successor="cp-4")
     with pytest.raises(grpc.aio.AioRpcError, match=r"cp-3.*still connected"):
         await running.start("reset", replace)
@@ -115,6 +116,7 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     _, id = await running.join("cp-4", "control-plane")
     assert (await running.end(id)).status == "succeeded"
     assert world.coordinator.publisher.spec("cp-4").node.labels == {"rack": "7"}
+    assert not running.fakes.kubernetes.nodes["cp-4"]["spec"].get("taints")
     assert world.coordinator.records.require_cluster().node_metadata.keys() == {"cp-4"}
 
 

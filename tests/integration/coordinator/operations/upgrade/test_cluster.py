@@ -41,6 +41,17 @@ def workload(name: str, ready: int) -> dict[str, Any]:
     return {"kind": "Deployment", "metadata": metadata, "spec": {"replicas": 3}, "status": {"readyReplicas": ready}}
 
 
+async def test_the_only_node_keeps_its_pods_and_does_not_get_a_removed_taint_back(running: Running) -> None:
+    await cluster(running, ENTRIES[:1])
+    api = running.fakes.kubernetes
+    api.nodes["cp-1"]["spec"]["taints"].clear()
+    api.pods += [pod("web", "cp-1"), pod("bare", "cp-1", owner="")]
+    api.budgets["web"] = "no"
+    for wanted in (options(PLANES[:1]), options(PLANES[:1], version=OLD, rollback=True)):
+        state = await upgrade(running, wanted)
+        assert (state.status, state.error, api.log, api.nodes["cp-1"]["spec"]["taints"]) == ("succeeded", "", [], [])
+
+
 async def test_every_host_passes_each_step_and_reaches_the_new_version(running: Running) -> None:
     await cluster(running)
     state = await upgrade(running, options())

@@ -96,6 +96,17 @@ async def machines(running: Running, entries: Any = ENTRIES, **required: str) ->
 SMALL = (ENTRIES[0], *ENTRIES[3:])
 
 
+async def test_the_only_node_reboots_without_a_drain_unless_a_pod_would_be_lost(running: Running) -> None:
+    hosts, api = await machines(running, ENTRIES[:1]), running.fakes.kubernetes
+    api.pods += [pod("web", "cp-1"), pod("bare", "cp-1", owner="")]
+    api.budgets["web"] = "no"
+    state = await hosts.reboot()
+    assert (state.status, "default/bare" in state.error, hosts.log) == ("failed", True, [])
+    api.pods.pop()
+    assert (await hosts.resume(state.id)).status == "succeeded"
+    assert (hosts.log, api.log) == (["reboot cp-1 without a drain"], [])
+
+
 async def test_each_host_reboots_once_in_order_and_gets_its_cordon_state_back(running: Running) -> None:
     hosts = await machines(running)
     running.fakes.kubernetes.nodes["w-1"]["spec"]["unschedulable"] = True
