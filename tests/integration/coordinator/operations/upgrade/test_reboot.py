@@ -39,7 +39,7 @@ class Machines:
     updates: set[tuple[str, int]] = field(default_factory=set)
 
     def boot_id(self, name: str) -> str:
-        return f"boot-{self.log.count(f'reboot {name}')}"
+        return f"boot-{sum(line.split()[:2] == ['reboot', name] for line in self.log)}"
 
     def act(self, name: str, spec: NodeSpec, status: NodeStatus) -> NodeStatus:
         request = spec.reboot
