@@ -227,10 +227,10 @@ async def test_an_aborted_request_does_not_reach_a_host_that_returns_later(runni
 
 
 async def test_a_coordinator_that_dies_at_every_write_reboots_each_host_once(running: Running) -> None:
-    hosts = await machines(running, SMALL[:1])
+    hosts = await machines(running, SMALL[:2])
     killer, world = Killer(), running.world
     world.patch = killer.patch(running.fakes, hosts=True)
-    state = await running.start("reboot", RebootArguments(all=True, update=True, gate=GateSettings(0.0)))
+    state = await running.start("reboot", RebootArguments(hosts=("cp-1",), update=True, gate=GateSettings(0.0)))
     killer.install(world.coordinator)
     killer.install_for_hosts(world.coordinator)
     assert (await live_through(world, state.id)).status == "succeeded"
