@@ -55,6 +55,7 @@ nav:
       - tasks/unattended-joins.md
       - tasks/remove-nodes.md
       - tasks/drain-and-pause.md
+      - tasks/change-addresses.md
       - tasks/backups.md
       - tasks/rollouts.md
       - tasks/upgrade.md

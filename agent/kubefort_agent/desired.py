@@ -57,6 +57,7 @@ from kubefort_agent.resources import (
     Sysctl,
 )
 from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
+from kubefort_agent.resources.peer_redirect import PeerRedirect
 from kubefort_agent.resources.proxy_mode import ProxyMode
 from kubefort_agent.resources.reboot import Rebooted, UpdatedPackages
 from kubefort_agent.resources.restore_check import RestoreCheck
@@ -193,7 +194,15 @@ def _etcd(context: Context) -> Iterator[Resource]:
     yield from _changeover(context)
     yield from kubelet(context)
     if context.spec.etcd is not None:
+        yield from _peer_redirect(context.spec)
         yield from _member(context)
+
+
+def _peer_redirect(spec: NodeSpec) -> Iterator[Resource]:
+    """Let two members that both have a new address find each other. Otherwise one can connect, which is enough."""
+    moved = tuple((old, peer.address) for peer in spec.peers for old in peer.previous_addresses)
+    if moved and spec.node.previous_addresses:
+        yield PeerRedirect(spec.node.address, moved)
 
 
 def _changeover(context: Context) -> Iterator[Resource]:

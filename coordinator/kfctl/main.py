@@ -51,6 +51,7 @@ SECTIONS = {
     },
     "etcd and recovery": {
         "etcd": "Maintain, back up and restore etcd.",
+        "relocate": "Bring back a cluster that was moved to another network.",
         "coordinator": "Back up and restore the coordinator.",
     },
     "Security": {

@@ -144,6 +144,19 @@ def addresses() -> tuple[str, ...]:
     return ()
 
 
+def networks() -> tuple[str, ...]:
+    """Return the subnets of the host's `addresses` as CIDRs, or () if unknown. A single address is no subnet."""
+    found: dict[str, None] = {}
+    with contextlib.suppress(OSError):
+        for each in itertools.chain(*psutil.net_if_addrs().values()):
+            if each.family in (socket.AF_INET, socket.AF_INET6) and each.netmask and "%" not in each.address:
+                length = int(ipaddress.ip_address(each.netmask)).bit_count()
+                network = ipaddress.ip_network((each.address, length), strict=False)
+                if length < network.max_prefixlen and not network.is_loopback:
+                    found[str(network)] = None
+    return tuple(found)
+
+
 def kubelet_files(root: Path) -> KubeletFiles:
     """Return the files that configure the kubelet. A missing file is empty."""
     names = ("var/lib/kubelet/config.yaml", "var/lib/kubelet/kubeadm-flags.env")
@@ -171,4 +184,5 @@ def report(root: Path, address: str) -> Facts:
         cgroup_version=cgroup_version(root),
         time=time.time(),
         cri_socket=containerd_config.locations(root).socket,
+        networks=networks(),
     )

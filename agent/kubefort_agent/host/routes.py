@@ -94,13 +94,15 @@ class RouteWatch:
     to the local subnet when they return, which is the first moment at which the other routes can be restored.
     """
 
+    groups = rtnl.RTMGRP_IPV4_ROUTE | rtnl.RTMGRP_IPV6_ROUTE
+
     def __init__(self, changed: Callable[[], None]) -> None:
         self._changed = changed
         self._netlink = IPRSocket()
         self._descriptor: int | None = None
         with contextlib.suppress(OSError, KeyError):  # pyroute2 reports a failed bind as KeyError
             self._netlink.socket.setblocking(False)
-            self._netlink.bind(rtnl.RTMGRP_IPV4_ROUTE | rtnl.RTMGRP_IPV6_ROUTE)
+            self._netlink.bind(self.groups)
             self._descriptor = self._netlink.fileno()
             asyncio.get_running_loop().add_reader(self._netlink.fileno(), self._read)
 
@@ -114,6 +116,12 @@ class RouteWatch:
         if self._descriptor is not None:
             asyncio.get_running_loop().remove_reader(self._descriptor)
         self._netlink.close()
+
+
+class AddressWatch(RouteWatch):
+    """Calls `changed` when addresses are added or deleted."""
+
+    groups = rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR
 
 
 def is_within(destination: bytes, subnets: Iterable[bytes]) -> bool:

@@ -28,6 +28,7 @@ from kubefort_agent.host import (
     firewall,
     kernel,
     logind,
+    redirect,
     runtimes,
     staticpods,
     swap,
@@ -215,6 +216,11 @@ class RemoveMasquerade(Step, frozen=True):
         await firewall.remove()
 
 
+class RemovePeerRedirect(Step, frozen=True):
+    async def run(self, host: Host) -> None:
+        await redirect.remove()
+
+
 class ClosePorts(Step, frozen=True):
     """Removes Kubefort's firewall rules. A coordinator that still serves other hosts from here keeps its ports."""
 
@@ -361,6 +367,7 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RemoveContainerdContainer,
     RemoveRoute,
     RemoveMasquerade,
+    RemovePeerRedirect,
     ClosePorts,
     ReloadUnit,
     SwapOn,

@@ -22,6 +22,7 @@ from kubefort.system.sd_notify import notify, watchdog
 from kubefort_agent import runmodes
 from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
+from kubefort_agent.host.routes import AddressWatch
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
 from kubefort_agent.reconcile.healthwatch import HealthWatch
@@ -36,7 +37,7 @@ from kubefort_agent.reconcile.servicewatch import ServiceWatch
 from kubefort_agent.reconcile.state import SpecFile
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.resources import secret
-from kubefort_agent.service import config
+from kubefort_agent.service import coordinator_address
 from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.identity import common_name, follow, keep_valid, validity_error
 from kubefort_agent.service.link import Link
@@ -68,10 +69,10 @@ class Agent:
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
         self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, root)
         self._link = Link(
-            lambda: config.load(host.path(paths.AGENT_CONFIG)).coordinator,
+            lambda: coordinator_address.known(host, self._specs.spec),
             self._identity,
             self._report,
-            lambda spec: self._reconciler.accept(spec, self.name),
+            self._accept,
             lambda: self._specs.spec,
             self._read_log,
             self._refused,
@@ -83,9 +84,15 @@ class Agent:
             self._reconciler.routes,
             Pace(host.path(paths.PACE)),
             lambda names: secret.held(host, names),
+            lambda: coordinator_address.announced(host, self._specs.spec),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         host.current_spec = self._link.current_spec
+
+    def _accept(self, spec: NodeSpec) -> None:
+        if coordinator_address.follow(self._host, self._specs.spec, spec):
+            self._link.reconnect()
+        self._reconciler.accept(spec, self.name)
 
     def _refused(self) -> None:
         """Handle rejection by the coordinator: if the host has been reset, delete its enrolment and stop."""
@@ -143,6 +150,7 @@ class Agent:
                 watchdog(self._status_line),
             )
         ]
+        addresses = AddressWatch(self._report.changed.set)  # an operator adds one, and at once asks to use it
         notify("READY=1")
         _log.info("ready", host=self.name, generation=self._specs.generation)
         stopped = asyncio.ensure_future(self._stop.wait())
@@ -153,5 +161,6 @@ class Agent:
             task.cancel()
         await asyncio.wait(tasks, timeout=5.0)
         self._reconciler.health.close()
+        addresses.close()
         for task in failed:
             task.result()

@@ -107,6 +107,7 @@ class Link:
         routes: Keeps the cluster's route table.
         pace: The intervals at which to ping, report and reconnect.
         secrets: Returns (name, content) of the named secrets that this host has.
+        announced: Looks up further fallback addresses, which takes a request.
     """
 
     def __init__(
@@ -126,17 +127,18 @@ class Link:
         routes: RouteReceiver | None = None,
         pace: Pace | None = None,
         secrets: Callable[[Iterable[str]], Iterable[tuple[str, bytes]]] = lambda names: (),
+        announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._health, self._follow, self._routes = health, follow, routes
-        self._secrets = secrets
+        self._secrets, self._announced = secrets, announced
         self._routes_applied: int | None = None
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
         self._has_spec = False
-        self._pace, self._left = pace or Pace(), False
+        self._pace, self._left, self._outdated = pace or Pace(), False, False
 
     def stub(self) -> FleetServiceAsyncStub | None:
         return self._stub
@@ -144,6 +146,11 @@ class Link:
     def current_spec(self) -> NodeSpec | None:
         """Return the host's spec if the coordinator has sent it on the stream that is open now."""
         return self._held() if self._has_spec else None
+
+    def reconnect(self) -> None:
+        """Leave the stream and forget its address, which the coordinator's host is about to lose."""
+        self._last, self._outdated = "", True
+        self._report.changed.set()
 
     async def run(self) -> None:
         """Connect and reconnect until cancelled."""
@@ -171,6 +178,8 @@ class Link:
                 known |= dict.fromkeys(self._elsewhere())
             elif self._replicas():
                 known = {}
+            if self._announced is not None and time.monotonic() - self._last_contact > TIMEOUT:
+                known |= dict.fromkeys(await self._announced())
             known = dict.fromkeys(filter(None, (self._replicas(), *known)))
         except (KubefortError, OSError) as error:
             _log.error("cannot determine the coordinator's address", error=str(error))
@@ -201,6 +210,7 @@ class Link:
         trusts = fleet_ca.digest(who.ca) if self._follow is not None else ""
         ping_s = max(self._pace.ping_s, ping_interval(address))
         self._pace.begin_stream()
+        self._outdated = False
         async with channel(address, who, ping_s) as open_channel:
             stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
             with translated():
@@ -322,7 +332,9 @@ class Link:
             )
         )
         alone = not self._replicas()
-        while fingerprint(self._identity / "tls.crt") == identity and not (alone and self._replicas()):
+        while not (
+            self._outdated or fingerprint(self._identity / "tls.crt") != identity or (alone and self._replicas())
+        ):
             report.changed.clear()
             if self._pace.take_turn(status := report.status()):
                 yield Request(status=bounds.encode(status, bounds.MAX_STATUS_BYTES))
@@ -337,4 +349,4 @@ class Link:
             with contextlib.suppress(TimeoutError):
                 await within(STATUS_INTERVAL_S, report.changed.wait())
         self._left = True
-        _log.info("reconnecting: the client certificate changed or coordinator replicas were added")
+        _log.info("reconnecting: the client certificate or the coordinators' addresses changed")

@@ -35,10 +35,10 @@ async def has_leader(config: Path, timeout: float | None = None) -> bool:
     return await _wait_for(config, lambda _: True, ELECTION_S if timeout is None else timeout)
 
 
-async def take_over(config: Path) -> None:
+async def take_over(config: Path, new_address: str = "") -> None:
     """Make this host the only coordinator, using its copy of the state. Raises Refused if it has none."""
     address = require_local_copy()
-    files.write(paths.FORCE_TAKEOVER, address, 0o600)
+    files.write(paths.FORCE_TAKEOVER, new_address or address, 0o600)
     await this_host.start_service(coordinator_setup.UNIT, restart=True)
     await has_leader(config, RECONNECT_S)
 
@@ -60,7 +60,7 @@ async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
         async with connect(config) as client:
             return (await client.overview(NO_HOSTS)).snapshots
     except Unavailable:
-        if not _is_replica():
+        if not is_replica():
             raise
     click.echo("No coordinator is the leader. Using this host's copy of the coordinator state.", err=True)
     return await _local_snapshots()
@@ -75,7 +75,7 @@ async def restore(
     ask: Callable[[str], None] | None,
 ) -> None:
     """Restore etcd. If none of several coordinators can lead, this host first takes over."""
-    if _is_replica() and not await has_leader(config):
+    if is_replica() and not await has_leader(config):
         if arguments.snapshot and arguments.snapshot not in [each.name for each in await _local_snapshots()]:
             raise InvalidInput(f"snapshot {arguments.snapshot} not found", "run `kfctl etcd snapshot list`")
         click.echo(
@@ -102,14 +102,14 @@ async def defragment(config: Path, timeout: float, dry_run: bool, output: Output
         try:
             return await perform(config, "defragment-etcd", DefragmentEtcdArguments(), timeout, dry_run, output)
         except Unavailable:
-            if dry_run or not _is_replica() or time.monotonic() >= end:
+            if dry_run or not is_replica() or time.monotonic() >= end:
                 raise
         click.echo("No coordinator is the leader. If etcd is full, they are freeing space. Waiting.", err=True)
         await asyncio.sleep(1.0)
         await has_leader(config, end - time.monotonic())
 
 
-def _is_replica() -> bool:
+def is_replica() -> bool:
     """Return whether this host runs one of several coordinators, and the user may read its state."""
     return os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,10 +12,13 @@ import click
 import msgspec
 from kubefort.errors import Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port, split_endpoint
+from kubefort.model.fleet import NO_HOSTS
 from kubefort.pki import fleet_ca, identity
+from kubefort.system import paths
 
 from kfctl.actions.join import when_available
 from kfctl.api import credentials
+from kfctl.api.client import Client
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, this_host
 from kfctl.local.enrolment import Member
@@ -27,8 +31,11 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     A host that has lost its own address does not need an answer: after a move, the coordinator may not serve until
     `kfctl relocate` has run. The agent verifies the coordinator on every connection, and keeps the previous address.
     """
-    this_host.require_root("reconnect")
     host, port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
+    if os.path.exists(config) and not os.path.exists(paths.IDENTITY):
+        await _reconnect_operator(config, host, dry_run, output)
+        return
+    this_host.require_root("reconnect")
     known = enrolment.enrolled()
     if known is None:
         raise Refused("this host has not joined a cluster", "run `kfctl token create` on the coordinator's host")
@@ -57,6 +64,19 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     print_result(output, text, status, host=name, coordinator=host)
 
 
+async def _reconnect_operator(config: Path, host: str, dry_run: bool, output: Output) -> None:
+    """Point kfctl.json at the coordinator, on a machine that is not a host of the cluster."""
+    known = credentials.read(config)
+    port = split_endpoint(known.address.partition(",")[0])[1]
+    operator = msgspec.structs.replace(known, address=host_port(host, port))
+    async with Client(operator) as client:
+        await client.overview(NO_HOSTS)
+    if not dry_run:
+        credentials.save(config, operator)
+    text = f"{config} {'would use' if dry_run else 'uses'} the coordinator at {host}."
+    print_result(output, text, "dry-run" if dry_run else "connected", host="", coordinator=host)
+
+
 async def _verify(member: Member, enrolment_address: str) -> None:
     """Raise Refused unless the server has this host's fleet CA and accepts the host, or Unavailable."""
     for ca in fleet_ca.certificates(member.identity.ca):
@@ -64,7 +84,7 @@ async def _verify(member: Member, enrolment_address: str) -> None:
             await asyncio.to_thread(identity.fetch_ca, enrolment_address, identity.certificate_hash(ca))
         except identity.UnknownCA:
             continue
-        await enrolment.own_state(member)  # anybody can show the CA certificate; this handshake proves the key
+        await enrolment.own_state(member)  # any server can show the CA certificate; this handshake proves the key
         return
     raise Refused(
         f"the server at {enrolment_address} does not have the fleet CA of this host's cluster",

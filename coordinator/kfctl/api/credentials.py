@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
+import socket
 from pathlib import Path
 
 import msgspec
@@ -32,6 +34,16 @@ class Operator(Document, frozen=True):
     renew_from: float = 0.0
 
 
+class _Node(msgspec.Struct):
+    address: str
+
+
+class _Spec(msgspec.Struct):
+    """The part of a NodeSpec that `load` needs. It ignores all other fields, which would take long to decode."""
+
+    node: _Node
+
+
 def admitted(address: str, who: Identity) -> Operator:
     """Return the configuration for a newly issued certificate, with its renewal time."""
     return Operator(address, who, identity.not_after(who.certificate) - RENEW_BEFORE_S)
@@ -56,7 +68,23 @@ def load(path: Path) -> Operator:
         if current != who:
             with contextlib.suppress(OSError):  # needed after a return to one coordinator, and in copies of the file
                 save(path, current)
-    return current
+    return _through_loopback(current)
+
+
+def _through_loopback(who: Operator) -> Operator:
+    """Replace this host's own address if the host no longer has it, so that an operator can repair that."""
+    try:
+        own = msgspec.json.decode(paths.SPEC.read_bytes(), type=_Spec).node.address
+        socket.create_server((own, 0), family=socket.AF_INET6 if ":" in own else socket.AF_INET).close()
+    except msgspec.MsgspecError:
+        pass
+    except OSError as error:
+        if error.errno == errno.EADDRNOTAVAIL:
+            moved = {
+                host_port(own, paths.FLEET_PORT): host_port("::1" if ":" in own else "127.0.0.1", paths.FLEET_PORT)
+            }
+            return msgspec.structs.replace(who, address=",".join(moved.get(a, a) for a in who.address.split(",")))
+    return who
 
 
 def _after_missed_rotation(who: Operator, own: Path) -> Operator:

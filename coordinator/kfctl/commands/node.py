@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import click
 from kubefort.model.document import Document
-from kubefort.model.operation import DrainSettings, LabelArguments, NodeArguments, NodeChange, ResetArguments
+from kubefort.model.operation import (
+    DrainSettings,
+    LabelArguments,
+    NodeArguments,
+    NodeChange,
+    ResetArguments,
+    RolloutOptions,
+    SetAddressArguments,
+)
 
 from kfctl.cli.options import (
     DURATION,
@@ -17,7 +25,7 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
-from kfctl.cli.rollout_options import drain_options
+from kfctl.cli.rollout_options import drain_options, rollout_options
 from kfctl.commands.restart import reboot
 
 
@@ -93,6 +101,38 @@ def drain(
       kfctl node drain w1 --drain-timeout 5m --on-drain-timeout delete
     """
     _perform(context, "drain", NodeArguments(host, drain), timeout, dry_run, output)
+
+
+@command.command("set-address")
+@click.argument("host")
+@click.argument("address")
+@rollout_options
+@timeout_option("30m")
+@mutating()
+@output_option
+@click.pass_context
+def set_address(
+    context: click.Context,
+    host: str,
+    address: str,
+    rollout: RolloutOptions,
+    timeout: float,
+    dry_run: bool,
+    output: Output,
+) -> None:
+    """Switch a node to another IP address.
+
+    First add ADDRESS to a network interface of HOST: Kubefort does not configure your network. Certificates, the etcd
+    membership, routes, load balancers and kubeconfigs then follow. Remove the old address afterwards.
+
+    In a dual-stack cluster, an address of the second IP family replaces the host's second address.
+
+    \b
+    Examples:
+      # Switch cp2 to 10.0.0.22
+      kfctl node set-address cp2 10.0.0.22
+    """
+    _perform(context, "set-address", rollout.applied_to(SetAddressArguments({host: address})), timeout, dry_run, output)
 
 
 @command.command()

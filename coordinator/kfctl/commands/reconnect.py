@@ -24,7 +24,7 @@ def command(context: click.Context, address: str, wait: float | None, dry_run: b
     was moved to another network. ADDRESS is the new address of the coordinator.
 
     The host keeps its identity and needs no token. It verifies the coordinator with the CA certificate that it already
-    has. The command is safe to run again.
+    has. On a machine outside the cluster, the command updates only kfctl.json. It is safe to run again.
 
     \b
     Examples:

@@ -30,6 +30,8 @@ class AgentSession:
     Attributes:
         disconnected_at: When the agent last disconnected, in monotonic seconds.
         last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
+        source: The IP address from which the agent last connected.
+        is_current: Whether `status` arrived after the agent last connected.
         refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
         trusts: The digest of the CA bundle with which the agent last connected.
         paced: Whether the agent was told to report only changes.
@@ -42,6 +44,8 @@ class AgentSession:
     connections: int = 0
     last_seen: float = 0.0
     status: NodeStatus | None = None
+    source: str = ""
+    is_current: bool = False
     refused: str = ""
     refused_hint: str = ""
     trusts: str = ""
@@ -129,6 +133,7 @@ class AgentSessions:
         """Count a connection. Pass the returned session to `disconnected`."""
         session = self.session(host)
         session.connections += 1
+        session.is_current = False
         session.saw(self._clock())
         self._notify(host)
         return session
@@ -144,8 +149,10 @@ class AgentSessions:
     def status(self, host: str, status: NodeStatus) -> None:
         """Store a status. Notify only if it changed, because most reports repeat the previous one."""
         session = self.session(host)
-        differs = session.status is None or _stable_fields(status) != _stable_fields(session.status)
-        session.status, session.reports = status, session.reports + 1
+        differs = (
+            session.status is None or not session.is_current or _stable_fields(status) != _stable_fields(session.status)
+        )
+        session.status, session.reports, session.is_current = status, session.reports + 1, True
         session.saw(self._clock())
         (self.troubled.discard if status.healthy else self.troubled.add)(host)
         if differs:

@@ -79,6 +79,7 @@ class Fleet(FleetServiceServicer):
         held_routes = RouteTable(hello.hello.routes.version, hello.hello.routes.digest[:64])
         held = self._handshake(host, hello.hello, held_routes)
         self._coordinator.sessions.session(host).trusts = hello.hello.trusts[:64]
+        self._coordinator.sessions.session(host).source = CALLER.get().address
         fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
         with self._streams.track(host, hello.hello.ping_s) as stream:
             counted = self._coordinator.sessions.connected(host)

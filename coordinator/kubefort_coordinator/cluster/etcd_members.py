@@ -21,8 +21,9 @@ def peer_url(host: HostRecord) -> str:
 
 
 def member_of(members: Sequence[Member], host: HostRecord) -> Member | None:
-    """Return the etcd member on a host, or None."""
-    return next((member for member in members if peer_url(host) in member.peer_urls), None)
+    """Return the etcd member on a host, or None. It may still be listed with a previous address of the host."""
+    urls = {f"https://{host_port(each, 2380)}" for each in (host.address, *host.previous_addresses)}
+    return next((member for member in members if urls.intersection(member.peer_urls)), None)
 
 
 async def member_health(etcd: EtcdClient, members: Sequence[Member]) -> tuple[MemberHealth, ...]:

@@ -143,7 +143,7 @@ class LeaderElection:
         return False
 
     async def _lead(self, replica: Replica) -> None:
-        address = replica.initial_config.address
+        address = replica.config.address
         with contextlib.closing(self.make(replica.store)) as coordinator:
             with coordinator.records.transaction():
                 coordinator.records.put_settings(Settings(address))
@@ -156,7 +156,7 @@ class LeaderElection:
                 with contextlib.suppress(Unavailable):
                     await replica.store.durable()
             if coordinator.moves.is_set():
-                await replica.store.hand_over(address)
+                await replica.store.hand_over(replica.config.address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Serve until the state must migrate to the other store, or until the replica loses the lease."""

@@ -60,19 +60,24 @@ class Replica:
         config = coordinators.load(self._config)
         return config is not None and config.epoch == self.initial_config.epoch
 
+    @property
+    def config(self) -> Coordinators:
+        """The current configuration, in which hosts may have other addresses."""
+        return coordinators.load(self._config) or self.initial_config
+
     def step(self) -> bool:
         """Catch up, and campaign if there is no leader. Return True if the state was handed over to this host."""
         head = self.store.catch_up()
         if not head.successor and (head.last or self._may_start_log()) and not self._keys.get(LEADER):
             self.require_no_competing_leader(0.5)
-            self.store.leadership = campaign(self._keys, self.initial_config.address)
+            self.store.leadership = campaign(self._keys, self.config.address)
             head = self.store.catch_up() if self.is_leader else head  # the previous leader's final writes
         if head.successor:
             self.resign()
         elif head.last != self._files_index:
             self._write_key_files()
             self._files_index = head.last
-        return head.successor == self.initial_config.address
+        return bool(head.successor) and head.successor == self.config.address
 
     def catch_up_without_quorum(self) -> None:
         """Apply the newest entries that any etcd member has committed, so that a takeover loses the least."""
@@ -102,7 +107,8 @@ class Replica:
         This replica must then stay silent, so that the local agent connects to that coordinator.
         """
         with ThreadPoolExecutor() as pool:
-            others = [each for each in self.initial_config.addresses if each != self.initial_config.address]
+            config = self.config
+            others = [each for each in config.addresses if each != config.address]
             for address, serves in zip(others, pool.map(lambda each: self._serves(each, timeout), others), strict=True):
                 if serves:
                     raise Refused(f"cannot lead: the coordinator at {address} is serving without a lease")
@@ -133,7 +139,7 @@ class Replica:
         return record is not None and record.store_epoch == self.initial_config.epoch
 
     def access(self) -> Access:
-        config = coordinators.load(self._config) or self.initial_config
+        config = self.config
         ca, certificate, key = map(_read, config.etcd_files)
         return config.etcd, ca, certificate, key
 

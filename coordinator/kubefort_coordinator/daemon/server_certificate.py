@@ -11,15 +11,20 @@ POLL_INTERVAL_S = 3600.0
 
 
 class ServerCertificate:
-    """Reissued every six months, and at each step of a rotation of the fleet CA."""
+    """Reissued every six months, for a new address, and at each step of a rotation of the fleet CA."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._issued_for = self._wanted()
         self._current = self._issue()
 
-    def _wanted(self) -> tuple[int, str]:
-        return int(self._coordinator.clock() // RENEWED_S), self._coordinator.pki.fleet_bundle
+    def _wanted(self) -> tuple[int, str, str]:
+        coordinator = self._coordinator
+        return (
+            int(coordinator.clock() // RENEWED_S),
+            coordinator.pki.fleet_bundle,
+            coordinator.records.settings().address,
+        )
 
     def _issue(self) -> tuple[bytes, bytes, bytes]:
         pki = self._coordinator.pki

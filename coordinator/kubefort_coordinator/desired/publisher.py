@@ -24,6 +24,7 @@ from kubefort_coordinator.desired.render import (
     bootstrap_sample,
     next_spec,
     node_of,
+    peer_of,
     reaches,
     render,
     version_of,
@@ -172,7 +173,7 @@ class Publisher:
 
     def _affected(self, record: ClusterRecord, known: list[HostRecord], names: Iterable[str]) -> list[HostRecord]:
         """Return the named hosts and those whose spec may have changed since the last call."""
-        shared = [(node_of(record.cluster, each), each.stage, each.joined) for each in known]
+        shared = [(peer_of(record.cluster, each), each.stage, each.joined) for each in known]
         for_workers = self._records.rollbacks, msgspec.structs.replace(record, **_NOT_FOR_WORKERS), shared
         wanted, self._written = self._written | dict.fromkeys(names), {}
         if (services := self._records.service_addresses()) is not self._services:

@@ -100,7 +100,14 @@ def node_of(cluster: Cluster, host: HostRecord) -> Node:
         labels=host.labels,
         taints=host.taints,
         second_address=second_address(cluster, host) or "",
+        previous_addresses=host.previous_addresses,
     )
+
+
+def peer_of(cluster: Cluster, host: HostRecord) -> Node:
+    """Return a host's node as the other hosts see it. They have no route to the pods of a host that was left behind."""
+    node = node_of(cluster, host)
+    return msgspec.structs.replace(node, pod_cidrs=()) if host.left_behind else node
 
 
 def labelled_node_of(cluster: Cluster, host: HostRecord) -> Node:
@@ -234,7 +241,7 @@ def render(
         cluster=settings if host.role == CONTROL_PLANE else _worker_settings(settings, balancer),
         node=node_of(record.cluster, host),
         stage=host.stage,
-        peers=tuple(node_of(record.cluster, other) for other in peers),
+        peers=tuple(peer_of(record.cluster, other) for other in peers),
         candidates=_candidates(record, hosts, host),
         etcd=host.etcd if host.role == CONTROL_PLANE else None,
         artifacts=artifacts_for(record.cluster, host, artifacts),

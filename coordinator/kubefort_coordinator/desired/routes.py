@@ -9,7 +9,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster
 from kubefort.model.routes import pack_route
 
-from kubefort_coordinator.desired.render import node_of, reaches
+from kubefort_coordinator.desired.render import peer_of, reaches
 from kubefort_coordinator.state.records import HostRecord, Records
 
 Routes = tuple[tuple[str, str], ...]
@@ -70,7 +70,7 @@ def _routes(cluster: Cluster | None, host: HostRecord | None) -> Routes:
     if cluster is None or host is None or not reaches(host, "prepared"):
         return ()
     try:
-        node = node_of(cluster, host)
+        node = peer_of(cluster, host)
         routes = tuple((cidr, via) for cidr in node.pod_cidrs if (via := node.address_towards(cidr)))
         for cidr, via in routes:
             pack_route(cidr, via)

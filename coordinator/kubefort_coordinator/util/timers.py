@@ -14,6 +14,7 @@ Purpose = Literal[
     "healthy",
     "import-failed",
     "no-node",
+    "new-address",
     "paused-not-converged",
     "reboot",
     "service-addresses",

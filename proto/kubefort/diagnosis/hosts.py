@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
 from kubefort.model import concerns, etcd_copies, fleet
+from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostGroup, HostOverview, Overview
-from kubefort.model.status import CertificateState, Check, Condition
+from kubefort.model.status import CertificateState, Check, Condition, Facts
 from kubefort.model.text import duration
 from kubefort.system.paths import ETCD_DATA
 
@@ -178,18 +180,27 @@ def _connection(reason: Reason, host: HostOverview, now: float) -> _Words | None
     return "the host is unreachable", why, command
 
 
+def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> _Words:
+    subnet = network_of(host.address, facts.networks)
+    own = [each for each in facts.addresses if cluster is None or is_host_address(cluster, each)]
+    likely = [
+        each for each in own if (":" in each) == (":" in host.address) and (not subnet or network_of(each, [subnet]))
+    ]
+    command = f"kfctl node set-address {host.name} {likely[0] if len(likely) == 1 else 'ADDRESS'}"
+    return (
+        f"the host no longer has its address {host.address}",
+        f"the host has {', '.join(own) or 'no other address'}; assign the old one again, or switch to a new one",
+        command if subnet else f"{command}    # if all hosts were moved to another network: kfctl relocate",
+    )
+
+
 def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
     name, status = host.name, host.status
     assert status is not None
     pending = "; ".join(each.message for each in status.pending[:3])
     match reason:
         case Reason.ADDRESS_LOST:
-            has = ", ".join(status.facts.addresses)
-            return (
-                f"the host no longer has its address {host.address}",
-                f"the host has {has}; certificates, etcd and other hosts use the old address",
-                f"on {name}: ip address    # assign {host.address} permanently, for example to a replaced interface",
-            )
+            return _address_lost(host, status.facts, overview.cluster)
         case Reason.CLOCK_SKEW:
             ahead = concerns.clock_ahead(host)
             what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterable
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.service_addresses import in_pool
 from kubefort.model.spec import Node
 
 (API_PORT,) = PORTS["kube-apiserver"]
@@ -82,6 +84,27 @@ def node_api(cluster: Cluster, endpoint: str) -> str:
 def local_api(node: Node) -> str:
     """Return the URL of a control-plane host's own API server."""
     return f"https://{host_port(node.address)}"
+
+
+def is_host_address(cluster: Cluster, address: str) -> bool:
+    """Return whether a host may have this address: a unicast one that is not the virtual IP, a pod's or a Service's."""
+    parsed = ipaddress.ip_address(address)
+    return not (
+        parsed.is_loopback
+        or parsed.is_unspecified
+        or parsed.is_multicast
+        or parsed.is_link_local
+        or getattr(parsed, "ipv4_mapped", None)
+        or (cluster.vip is not None and canonical(cluster.vip.address) == str(parsed))
+        or in_pool(cluster.service_load_balancer, address)
+        or network_of(address, (*cluster.pod_subnets, *cluster.service_subnets))
+    )
+
+
+def network_of(address: str, networks: Iterable[str]) -> str:
+    """Return the first of the CIDRs that contains the address, or ""."""
+    parsed = ipaddress.ip_address(address)
+    return next((each for each in networks if parsed in ipaddress.ip_network(each, strict=False)), "")
 
 
 def canonical(name: str) -> str:

@@ -144,8 +144,10 @@ def _api(cluster: Cluster, node: Node, peers: tuple[Node, ...], table: Rules) ->
 
 
 def _etcd(cluster: Cluster, node: Node, table: Rules) -> Iterable[Certificate]:
-    dns, addresses = _split((node.name, "localhost", node.address, "127.0.0.1", "::1", *cluster.etcd_cert_sans))
-    for role in ("server", "peer"):
+    names = (node.name, "localhost", node.address, "127.0.0.1", "::1", *cluster.etcd_cert_sans)
+    # A member checks the address that it dials, and the source of a connection. Either may be a former address.
+    for role, former in (("server", ()), ("peer", node.previous_addresses)):
+        dns, addresses = _split((*names, *former))
         yield Certificate(
             f"etcd/{role}", "etcd", node.name, (), ("server", "client"), dns, addresses, PKI / f"etcd/{role}.crt"
         )

@@ -30,6 +30,9 @@ REQUESTS: dict[str, dict[str, str]] = {
 PROXY = "kube-proxy"
 """Runs on every node. For kube-proxy, the run mode static-pod means a pod of the cluster's DaemonSet."""
 PROXY_PORTS = (10256, 10249)
+COORDINATOR_ADDRESS = "kubefort.io/coordinator"
+"""The annotation of a Node whose agent has not learned the coordinator's new address."""
+
 OWN_PROXY = "kubefort.io/own-kube-proxy"
 """The label of a node that runs kube-proxy itself. The DaemonSet does not schedule pods on such a node."""
 

@@ -199,6 +199,29 @@ class ServicePoolArguments(Document, frozen=True):
     pool: ServiceLoadBalancer | None = None
 
 
+class SetAddressArguments(RolloutOptions, frozen=True):
+    """Switch hosts to addresses that they already have. `addresses` maps host names to them."""
+
+    addresses: dict[str, str]
+
+
+class RelocateArguments(Document, frozen=True):
+    """Bring back a cluster whose hosts were moved to another network. An empty value keeps the setting.
+
+    Attributes:
+        address: The new address of the coordinator's host.
+        addresses: Host name → its new address, if that is not the one from which its agent connects.
+        skipped: The hosts that are not waited for.
+    """
+
+    address: str
+    vip: str = ""
+    endpoint: str = ""
+    service_addresses: tuple[str, ...] = ()
+    addresses: dict[str, str] = {}
+    skipped: tuple[str, ...] = ()
+
+
 class StoreArguments(Document, frozen=True):
     """Migrate the coordinator state to another store."""
 

@@ -56,6 +56,7 @@ class Node(Document, frozen=True):
     Attributes:
         pod_cidrs: Empty if a network plugin, not Kubefort, assigns pod addresses.
         second_address: The address of the other IP family in a dual-stack cluster.
+        previous_addresses: After a control-plane host got a new address, those at which etcd may still know it.
     """
 
     name: str
@@ -65,6 +66,7 @@ class Node(Document, frozen=True):
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     second_address: str = ""
+    previous_addresses: tuple[str, ...] = ()
 
     def address_towards(self, network: str) -> str:
         """Return the node's address in the same IP family as `network`, or "" if it has none."""

@@ -24,7 +24,10 @@ class AgentReport(Document, frozen=True, forbid_unknown_fields=False):
 
 
 class Facts(AgentReport, frozen=True):
-    """Facts about a host. `time` is a Unix time from the host's clock, and `memory` is in bytes."""
+    """Facts about a host. `time` is a Unix time from the host's clock, and `memory` is in bytes.
+
+    `networks` are the subnets of its interfaces. Only a running agent reports them.
+    """
 
     hostname: Short
     machine_id: Word
@@ -39,6 +42,7 @@ class Facts(AgentReport, frozen=True):
     cgroup_version: int = 0
     time: float = 0.0
     cri_socket: str = CONTAINERD_SOCKET
+    networks: Annotated[tuple[str, ...], Limit(items=64, valid=is_network, expected="a CIDR")] = ()
 
 
 class Check(AgentReport, frozen=True):

@@ -94,6 +94,10 @@ class FakeEtcd:
         member = self.members_[id]
         self.members_[id] = Member(id, member.name, member.peer_urls, member.client_urls, False)
 
+    async def set_peer_url(self, id: int, url: str) -> None:
+        self.log.append(f"{self.members_[id].peer_urls[0]} becomes {url}")
+        self.members_[id] = Member(id, self.members_[id].name, (url,), (url.replace("2380", "2379"),), False)
+
     async def remove(self, id: int) -> None:
         self.log.append(f"remove {self.members_[id].peer_urls[0]}")
         del self.members_[id]
@@ -241,6 +245,7 @@ class FakeKubernetes:
         )
         node["status"] = {
             "nodeInfo": {"kubeletVersion": version},
+            "addresses": [{"type": "InternalIP", "address": spec.node.address}],
             "conditions": [
                 {"type": "Ready", "status": "False" if self.not_ready else "True", "message": self.not_ready}
             ],

@@ -56,6 +56,7 @@ class Host:
     machine_id: str = ""
     address: str = "192.0.2.1"
     addresses: tuple[str, ...] = ()
+    networks: tuple[str, ...] = ()
     identity: Identity | None = None
     preflight: tuple[Check, ...] = ()
     runtime: RuntimeStatus | None = None
@@ -82,6 +83,7 @@ class Host:
             machine_id=self.machine_id or f"machine-{self.name}",
             address=self.address,
             addresses=self.addresses,
+            networks=self.networks,
             product_uuid=self.product_uuid,
             architecture=self.architecture,
             time=time.time() + self.clock,

@@ -159,6 +159,11 @@ class EtcdClient:
             if _NOT_FOUND not in error.message:
                 raise
 
+    async def set_peer_url(self, member_id: int, url: str) -> None:
+        """Change the URL at which the other members reach a member."""
+        request = rpc_pb2.MemberUpdateRequest(ID=member_id, peerURLs=[url])
+        await self._call_any(lambda channel: _cluster(channel).MemberUpdate(request, timeout=self.timeout))
+
     async def status(self, endpoint: str) -> MemberStatus:
         """Return the status of the member at `endpoint`, which need not be one of the client's endpoints."""
         try:

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from kubefort.config.loader import ClusterFile, Named
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import canonical
 from kubefort.kubeadm.names import BALANCERS, components_of
 from kubefort.model.cluster import (
     CONTROL_PLANE,
@@ -34,6 +35,7 @@ from kubefort.model.operation import (
     LoadBalancerArguments,
     NodeChange,
     ServicePoolArguments,
+    SetAddressArguments,
     StoreArguments,
 )
 from kubefort.redaction.settings import is_secret
@@ -82,6 +84,7 @@ def changes(
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
+    _addresses(found, members, file)
     _service_pool(found, cluster, file, named)
     modes = _run_modes(found, cluster, members, file, named)
     _configure(found, cluster, members, file, named, modes)
@@ -109,8 +112,14 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
             yield f"hosts: {entry.name} has not joined the cluster yet: {command}"
         elif host.role != entry.role:
             yield f"hosts: {entry.name} is a {host.role}: to change its role, run `kfctl reset {entry.name}` and rejoin"
-        elif entry.address not in ("", host.address):
-            yield f"hosts: {entry.name} has the address {host.address}, which cannot change while it is in the cluster"
+
+
+def _addresses(found: Changes, members: Sequence[HostRecord], file: ClusterFile) -> None:
+    current = {host.name: host.address for host in members}
+    given = {entry.name: canonical(entry.address) for entry in file.hosts if entry.address}
+    changed = {name: new for name, new in given.items() if found.note(f"hosts.{name}.address", current[name], new)}
+    if changed:
+        found.operations.append(("set-address", SetAddressArguments(changed)))
 
 
 def _run_modes(

@@ -23,6 +23,7 @@ from kubefort_coordinator.cluster import cordon
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
+from kubefort_coordinator.operations.addresses import set_address
 from kubefort_coordinator.operations.apply import version
 from kubefort_coordinator.operations.ha import store
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, settings
@@ -34,6 +35,7 @@ _KINDS = {
         addons.OPERATION_TYPE,
         convert.OPERATION_TYPE,
         settings.OPERATION_TYPE,
+        set_address.OPERATION_TYPE,
         load_balancer.OPERATION_TYPE,
         store.OPERATION_TYPE,
         service_pool.OPERATION_TYPE,

@@ -109,3 +109,5 @@ class HostChanges(TypedDict, total=False):
     restored_generation: int
     synced_term: int
     leaving: bool
+    previous_addresses: tuple[str, ...]
+    left_behind: bool

@@ -29,9 +29,13 @@ SNAPSHOT_SUFFIX = ".db.gz.age"
 
 
 class Settings(Document, frozen=True):
-    """The address at which agents reach the coordinator. Written by `setup`."""
+    """The address at which agents reach the coordinator. Written by `setup`.
+
+    `moved` is set if the coordinator's host had another address before, which some agents may still use.
+    """
 
     address: str
+    moved: bool = False
 
 
 class RoutesRecord(Document, frozen=True):
@@ -290,6 +294,8 @@ class HostRecord(Document, frozen=True):
         restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
         synced_term: The newest term in which the host has followed this coordinator. It cannot diverge again in it.
         leaving: Whether a forced reset of the host is running. The host then gets no secrets or certificates.
+        previous_addresses: See Node, and kubefort_coordinator.cluster.host_addresses.
+        left_behind: The cluster moved to another network without the host, so no route can lead to its address.
     """
 
     name: str
@@ -335,6 +341,8 @@ class HostRecord(Document, frozen=True):
     replaced_keys: tuple[str, ...] = ()
     contested: str = ""
     untainted: bool = False
+    previous_addresses: tuple[str, ...] = ()
+    left_behind: bool = False
 
     def identity(self, now: float) -> IdentityState:
         """Return whether the host's client certificate is valid, expired or revoked."""

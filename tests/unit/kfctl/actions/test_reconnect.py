@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from kubefort.system import paths
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 
-OLD, NOBODY = "192.0.2.9", "127.0.0.1:1"
+OLD, CLOSED = "192.0.2.9", "127.0.0.1:1"
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +70,7 @@ def test_nothing_changes_unless_the_coordinator_accepts_the_host(
         CertificateAuthority().identity("w1").save(paths.IDENTITY)
     elif case == "unknown host":
         fake.failures["WatchOwnOperation"] = Refused("w1 not found")
-    address = NOBODY if case == "no answer" else f"127.0.0.1:{coordinator.enrolment_port}"
+    address = CLOSED if case == "no answer" else f"127.0.0.1:{coordinator.enrolment_port}"
     result = kfctl("reconnect", address, *(["--dry-run"] if case == "dry run" else []))
     assert (result.exit_code == 0) == (case == "dry run")
     assert (tried(), restarted) == ([OLD], [])
@@ -77,5 +78,27 @@ def test_nothing_changes_unless_the_coordinator_accepts_the_host(
 
 def test_moved_host_does_not_need_an_answer_and_keeps_the_previous_address(kfctl: Kfctl) -> None:
     store_spec("10.9.0.2")
-    assert json.loads(kfctl("reconnect", NOBODY, "-o", "json").stdout)["status"] == "waiting"
+    assert json.loads(kfctl("reconnect", CLOSED, "-o", "json").stdout)["status"] == "waiting"
     assert tried() == ["127.0.0.1", OLD]
+
+
+def test_machine_outside_the_cluster_updates_only_kfctl(
+    kfctl: Kfctl, coordinator: Running, restarted: list[str], tmp_path: Path
+) -> None:
+    shutil.rmtree(paths.IDENTITY)
+    config = tmp_path / "kfctl.json"
+    credentials.save(config, credentials.Operator(f"{OLD}:{coordinator.port}", coordinator.operator().identity))
+    assert kfctl("reconnect", "127.0.0.1").exit_code == 0
+    assert (credentials.read(config).address, restarted) == (f"127.0.0.1:{coordinator.port}", [])
+
+
+@pytest.mark.parametrize(("own", "used"), [(OLD, "127.0.0.1"), ("192.0.2.8", OLD)])
+def test_kfctl_reaches_a_local_coordinator_whose_address_is_gone(
+    coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, used: str
+) -> None:
+    config = tmp_path / "kfctl.json"
+    monkeypatch.setattr(paths, "OPERATOR_CONFIG", config)
+    credentials.save(config, credentials.Operator(f"{OLD}:7444", coordinator.operator().identity))
+    store_spec(own)
+    assert credentials.load(config).address == f"{used}:7444"
+    assert credentials.read(config).address == f"{OLD}:7444"

@@ -49,6 +49,7 @@ COMMANDS = {
     "node drain": "w1",
     "node label": "w1 disk=ssd",
     "node taint": "w1 gpu:NoSchedule",
+    "node set-address": "w1 10.0.0.9",
     "node reboot": "w1 --yes",
     "node remove": "w1 --yes",
     "node replace": "cp1 --with cp4 --yes",
@@ -123,6 +124,7 @@ COMMANDS = {
     "operator revoke": "admin@laptop --yes",
     "reset": "w1 --yes",
     "version": "",
+    "relocate": "--yes",
     "reconnect": "127.0.0.1:PORT --dry-run",
 }
 
@@ -173,6 +175,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
     monkeypatch.setattr(this_host, "advertise_address", here)
     monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
+    monkeypatch.setattr(paths, "DATABASE", tmp_path / "kubefort.db")
     monkeypatch.setattr(paths, "AGENT_CONFIG", tmp_path / "agent.yaml")
     facts = Facts("cp1", "m", "10.0.0.1", ("10.0.0.1",), time=998.5)
     status = NodeStatus(
@@ -222,6 +225,8 @@ def test_json_output_of_every_command_matches_documented_shape(
             "PIN", identity.certificate_hash(fake.ca.pem)
         )
         own = ("--kfctl-config", "new.json") if command in ("operator request", "operator accept") else ()
+        if command == "relocate":
+            paths.DATABASE.touch()
         if command == "reconnect":  # the commands before it need a host that has not joined
             fake.ca.identity("cp1").save(paths.IDENTITY)
             paths.AGENT_CONFIG.write_text(f"coordinator: [192.0.2.9:{coordinator.port}]")

@@ -15,6 +15,7 @@ from kubefort.model.operation import (
     ConvertArguments,
     LoadBalancerArguments,
     NodeChange,
+    SetAddressArguments,
     StoreArguments,
 )
 from kubefort.model.status import Facts
@@ -186,7 +187,6 @@ def test_previous_file_reverts_an_interrupted_change() -> None:
         ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm from ECDSA-P256 to RSA-2048"),
         ({"hosts": [entry("cp1"), entry("w9")]}, "`kfctl token create --role worker`"),
         ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "`kfctl reset w1`"),
-        ({"hosts": [entry("cp1", address="10.0.0.9")]}, "cp1 has the address 10.0.0.1"),
     ],
 )
 def test_changing_an_immutable_setting_is_refused(settings: dict[str, Any], words: str) -> None:
@@ -206,3 +206,8 @@ def test_a_difference_inside_a_setting_shows_the_default_that_it_replaces() -> N
     changed = found(etcdSnapshots={"retention": 2})
     assert changed.differences == ["etcdSnapshots.retention: 12 -> 2"]
     assert changed.operations == [configured(fields={"etcd_snapshots": {"retention": 2}})]
+
+
+def test_only_addresses_that_differ_are_changed() -> None:
+    result = found(hosts=[entry("cp1", address="10.0.0.1"), entry("cp2", address="10.0.0.9"), entry("cp3")])
+    assert result.operations == [("set-address", SetAddressArguments({"cp2": "10.0.0.9"}))]

@@ -1,0 +1,38 @@
+"""Make the old peer URLs of etcd members lead to their new addresses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kubefort.kubeadm.flags import PEER_PORT
+
+from kubefort_agent.host import Host, redirect
+from kubefort_agent.host.interfaces import interface_of
+from kubefort_agent.resources.base import Resource
+from kubefort_agent.resources.undo import RemovePeerRedirect, Undo
+
+
+@dataclass(frozen=True)
+class PeerRedirect(Resource):
+    """Lets etcd regain quorum after its members have moved: a peer URL can be changed only with quorum.
+
+    The members then elect a leader as after any power loss, so no write is lost and no data is touched.
+    """
+
+    source: str
+    moves: redirect.Moves
+
+    @property
+    def key(self) -> str:
+        return "etcd-peer-redirect"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        if await redirect.is_applied(self.source, self.moves):
+            return ()
+        return tuple(f"etcd peer {old}: is not redirected to {new}" for old, new in self.moves)
+
+    async def apply(self, host: Host) -> None:
+        await redirect.apply(self.source, self.moves, PEER_PORT, interface_of(self.source, host.root))
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemovePeerRedirect(),)

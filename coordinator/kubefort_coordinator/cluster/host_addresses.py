@@ -1,0 +1,212 @@
+"""Change the addresses of hosts: find a new one, check it, and write it to the records.
+
+    record changes ─▶ the specs follow ─▶ etcd and the API learn the address ─▶ the previous address is forgotten
+
+Certificates, flags, routes, VRRP peers and load balancer backends are rendered from the record, so `move` changes them
+all. What is stored inside the cluster is changed by kubefort_coordinator.phases.addresses. Until that is done and the
+host has dropped its old address, a control-plane host has `previous_addresses`.
+
+An operator's command, a new address at boot and the move of a whole cluster differ only in who decides, and when.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+
+from kubefort.config import validation
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, split_endpoint
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry
+from kubefort.model.status import Facts
+from msgspec.structs import replace
+
+from kubefort_coordinator.cluster.etcd_members import peer_url
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import second_address
+from kubefort_coordinator.state.records import HostRecord, Settings
+
+WITNESSES = 16
+"""How many other hosts must have a new address on one of their subnets."""
+
+
+def reported(coordinator: Coordinator, name: str) -> Facts | None:
+    """Return the facts of a connected host, or None if its addresses are unknown."""
+    session = coordinator.sessions.session(name)
+    status = session.status if session.connections and session.is_current else None
+    return status.facts if status and status.facts.addresses else None
+
+
+def is_lost(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether a host reports that it no longer has its address."""
+    facts = reported(coordinator, host.name)
+    return facts is not None and host.address not in facts.addresses
+
+
+def gained(coordinator: Coordinator, host: HostRecord) -> list[str]:
+    """Return the addresses that could replace the host's. One that it had next to its address has another purpose."""
+    facts, cluster = reported(coordinator, host.name), coordinator.records.require_cluster().cluster
+    new = (each for each in (facts.addresses if facts else ()) if each not in host.facts.addresses)
+    return [each for each in new if (":" in each) == (":" in host.address) and is_host_address(cluster, each)]
+
+
+def connects_locally(coordinator: Coordinator, name: str) -> bool:
+    """Return whether a host's agent is connected through the loopback interface, and so is on the same host."""
+    source = validation.address(coordinator.sessions.session(name).source)
+    return source is not None and source.is_loopback
+
+
+def evident(coordinator: Coordinator, host: HostRecord) -> str:
+    """Return the address that has evidently replaced the host's, or "".
+
+    It is the host's only new address on the cluster's network: the subnet of its old address, or of a control-plane
+    host that kept its own. The agent's connection comes from it, so the host does not merely claim it.
+    """
+    facts = reported(coordinator, host.name)
+    if facts is None or host.address in facts.addresses:
+        return ""
+    planes = (each for each in coordinator.hosts.control_planes() if reported(coordinator, each.name))
+    anchors = (host.address, *(each.address for each in planes if not is_lost(coordinator, each)))
+    subnets = {network_of(each, facts.networks) for each in anchors} - {""}
+    found = [each for each in gained(coordinator, host) if network_of(each, subnets)]
+    is_proven = coordinator.sessions.session(host.name).source in found or connects_locally(coordinator, host.name)
+    return found[0] if len(found) == 1 and is_proven else ""
+
+
+def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
+    """Return the host's record with another address. Raises InvalidInput or Refused unless the host can use it."""
+    cluster, facts = coordinator.records.require_cluster().cluster, reported(coordinator, host.name)
+    if validation.address(address) is None or "%" in address:
+        raise InvalidInput(f'"{address}" is not an IP address', "pass an address without a prefix length")
+    if facts is None:
+        raise Refused(
+            f"cannot change the address of {host.name}: its agent is not connected",
+            f"run `kfctl doctor`; if the coordinator's address has changed, run `kfctl reconnect "
+            f"{coordinator.records.settings().address}` on {host.name}",
+        )
+    address, second = canonical(address), second_address(cluster, host)
+    own = [each for each in facts.addresses if is_host_address(cluster, each) or each == host.address]
+    if address not in own:
+        why = "belongs to the virtual IP, a pod or a Service" if address in facts.addresses else "is not assigned to it"
+        raise Refused(
+            f"cannot change the address of {host.name}: {address} {why} (it has {', '.join(own) or 'no other'})",
+            f"add the new address to a network interface of {host.name} first, or choose one that it has",
+        )
+    if (":" in address) != (":" in host.address):
+        if second == "":
+            raise InvalidInput(f"cannot change the IP family of {host.name} from that of {host.address}")
+        address, second = host.address, address
+    own.sort(key=lambda each: (each != address, each != second))  # the order selects the second address
+    kept = tuple(each for each in own if each == address or each != host.address)
+    moved = replace(
+        host, address=address, left_behind=False, facts=replace(host.facts, address=address, addresses=kept)
+    )
+    if (address, second_address(cluster, moved)) == (host.address, second_address(cluster, host)):
+        return replace(host, left_behind=False)
+    if address != host.address and host.role == CONTROL_PLANE:
+        previous = dict.fromkeys(each for each in (*host.previous_addresses, host.address) if each != address)
+        moved = replace(moved, previous_addresses=tuple(previous))
+    return moved
+
+
+def with_endpoint(cluster: Cluster, old: str, new: str) -> Cluster:
+    """Return the settings with `new` as the endpoint's address if that is `old`."""
+    address, port = split_endpoint(cluster.endpoint)
+    return replace(cluster, endpoint=host_port(new, port)) if canonical(address) == canonical(old) else cluster
+
+
+def settings_after(coordinator: Coordinator, moved: Sequence[HostRecord]) -> Cluster:
+    """Return the cluster's settings after hosts have moved. An endpoint that is the address of one follows it."""
+    cluster = coordinator.records.require_cluster().cluster
+    planes = (host for host in moved if host.role == CONTROL_PLANE)
+    changed = (with_endpoint(cluster, coordinator.records.require_host(h.name).address, h.address) for h in planes)
+    return next((each for each in changed if each != cluster), cluster)
+
+
+def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> None:
+    """Raise Refused unless the cluster works with these records of `at`, and with the settings `cluster`."""
+    before = {host.name: host for host in coordinator.records.hosts()}
+    after = before | {host.name: host for host in moved}
+    known = {*_errors(coordinator.records.require_cluster().cluster, [*before.values()])}
+    invalid = (each for each in _errors(cluster, [*after.values()]) if each not in known)
+    problems = chain(invalid, _conflicts(coordinator, moved, cluster, after), _unreachable(coordinator, moved, cluster))
+    if problem := next(problems, ""):
+        raise Refused(f"cannot change the addresses: {problem}", "fix the cause and re-run the command")
+
+
+def _errors(cluster: Cluster, hosts: Sequence[HostRecord]) -> list[str]:
+    found = validation.validate(cluster, [HostEntry(host.name, host.role, host.address) for host in hosts])
+    # `_conflicts` names the hosts that share an address. Here they would be only numbers.
+    return [str(each) for each in found if each.severity == "error" and not each.path.startswith("hosts[")]
+
+
+def _conflicts(
+    coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, after: dict[str, HostRecord]
+) -> Iterator[str]:
+    """Yield the addresses that belong to another host or to the API. They would end up in certificates and routes."""
+    record, owners = coordinator.records.require_cluster(), dict[str, set[str]]()
+    claims = [(each.address, each.name) for each in record.expected if each.name not in after]
+    for host in after.values():
+        claims += [(each or "", host.name) for each in (host.address, second_address(cluster, host))]
+        claims += [(each, host.name) for each in host.previous_addresses]
+    for address, name in claims:
+        owners.setdefault(canonical(address), set()).add(name)
+    endpoint = canonical(split_endpoint(cluster.endpoint)[0])
+    for host in moved:
+        old, second = coordinator.records.require_host(host.name), second_address(cluster, host)
+        if second is None:
+            yield f"{host.name} has no address of the second IP family, which a dual-stack cluster requires"
+        for address in filter(None, (host.address, second)):
+            if others := sorted(owners[canonical(address)] - {host.name}):
+                yield f"{address} of {host.name} is or was until just now the address of {others[0]}"
+        if host.address != old.address and host.role != CONTROL_PLANE and host.address == endpoint:
+            yield f"{host.address} of {host.name} is the API endpoint"
+        flags = coordinator.publisher.spec(host.name).cluster.component("kubelet")
+        if host.address != old.address and old.address in flags.flag("node-ip").split(","):
+            yield f"the kubelet flag node-ip of {host.name} is {old.address}; remove it with `kfctl apply` first"
+
+
+def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> Iterator[str]:
+    """Yield the addresses that cannot be the next hop of a pod route, because another host is on another subnet."""
+    names = {host.name for host in moved}
+    hosts = (*coordinator.hosts.control_planes(), *coordinator.hosts.members())[:WITNESSES]
+    for witness in hosts if cluster.pod_network == "routed" else ():
+        facts = reported(coordinator, witness.name)
+        if facts is not None and facts.networks and (witness.name in names or not is_lost(coordinator, witness)):
+            for host in moved:
+                if host.name != witness.name and not network_of(host.address, facts.networks):
+                    yield f"{host.address} is on no subnet of {witness.name}, which `podNetwork: routed` requires"
+
+
+def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
+    """Raise Refused if a control-plane host has left its subnet, and the virtual IP is on none of its new ones."""
+    vip, facts = coordinator.records.require_cluster().cluster.vip, reported(coordinator, host.name)
+    if vip is None or facts is None or not facts.networks or host.role != CONTROL_PLANE:
+        return
+    if is_lost(coordinator, host) and not any(network_of(each, facts.networks) for each in (vip.address, host.address)):
+        raise Refused(
+            f"the virtual IP {vip.address} is on no subnet of {host.name} (it has {', '.join(facts.networks)})",
+            "run `kfctl relocate --vip ADDRESS` with an unused address of the new network",
+        )
+
+
+def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> None:
+    """Write the records of `at` and the settings, after `check`. The coordinator's address follows its host."""
+    records, urls = coordinator.records, {host.name: peer_url(host) for host in moved}
+    new = {host.name: host.address for host in moved}
+    with coordinator.publisher.transaction():
+        own = records.settings().address
+        for host in moved:
+            old = records.require_host(host.name)
+            if host.address != old.address:
+                message = f"the address of {host.name} changed from {old.address} to {host.address}"
+                coordinator.events.record(host.name, "AddressChanged", message)
+                if old.address == own:
+                    records.put_settings(Settings(host.address, moved=True))
+                if host.etcd is not None:  # it restarts anyway; other members keep their flags, which etcd ignores
+                    members = tuple((name, urls.get(name, url)) for name, url in host.etcd.initial_cluster)
+                    host = replace(host, etcd=replace(host.etcd, initial_cluster=members))
+            records.put_host(host)
+        entries = records.require_cluster().expected
+        expected = tuple(replace(each, address=each.address and new.get(each.name, each.address)) for each in entries)
+        coordinator.publisher.update_cluster(cluster=cluster, expected=expected)
