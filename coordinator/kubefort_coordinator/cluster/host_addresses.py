@@ -146,6 +146,7 @@ def _conflicts(
     """Yield the addresses that belong to another host or to the API. They would end up in certificates and routes."""
     record, owners = coordinator.records.require_cluster(), dict[str, set[str]]()
     claims = [(each.address, each.name) for each in record.expected if each.name not in after]
+    claims += [(each.address, "the virtual IP") for each in record.other_vips]
     for host in after.values():
         claims += [(each or "", host.name) for each in (host.address, second_address(cluster, host))]
         claims += [(each, host.name) for each in host.previous_addresses]

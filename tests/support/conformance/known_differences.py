@@ -57,6 +57,7 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("admin.conf", "/server"): "uses the local API server, so it also works without the virtual IP",
     ("super-admin.conf", "/server"): "as admin.conf",
     ("object DaemonSet kube-proxy", "/spec/template/spec/affinity"): "avoids hosts that run kube-proxy themselves",
+    ("object DaemonSet kube-proxy", "/spec/template/metadata/annotations"): "a new endpoint recreates the pods",
     ("object Deployment coredns", "/spec/template/spec/containers/0/readinessProbe/periodSeconds"): (
         "the first probe fails, so a shorter period makes DNS available 8 s sooner, also after a power failure"
     ),

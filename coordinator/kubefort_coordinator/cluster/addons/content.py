@@ -30,6 +30,12 @@ def record_of(coordinator: Coordinator, addon: Addon) -> AddonRecord:
     return coordinator.records.addon(empty.key) or empty
 
 
+def using_endpoint(coordinator: Coordinator) -> list[Addon]:
+    """Return the add-ons that were installed with the API endpoint in them."""
+    listed, names = coordinator.records.require_cluster().cluster.all_addons, {addons.API_HOST, addons.API_PORT}
+    return [each for each in listed if names & {*record_of(coordinator, each).variables}]
+
+
 def removed(coordinator: Coordinator, wanted: Iterable[Addon]) -> list[AddonRecord]:
     """Return the records of the add-ons other than `wanted`, in the order in which to remove them."""
     keys = {record_of(coordinator, each).key for each in wanted}

@@ -19,11 +19,13 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.clients.etcd.quorum import quorum
 from kubefort_coordinator.cluster import host_addresses, replication, vip
+from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.operations.ha.store_phases import ReturnToEtcd
 from kubefort_coordinator.operations.vip.service_pool import UpdateServices
+from kubefort_coordinator.phases.addons import InstallAddon
 from kubefort_coordinator.phases.addresses import AnnounceAddresses, WaitForAddresses
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.state.records import HostRecord, Settings
@@ -161,6 +163,7 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
         AnnounceAddresses(hosts=tuple(host.name for host in hosts if host.role == CONTROL_PLANE)),
         ApplyObjects(),
         ApplyCoreComponents(),
+        *(InstallAddon(addon=each.name) for each in content.using_endpoint(coordinator)),
         WaitForAddresses(hosts=tuple(host.name for host in hosts)),
         *((WaitForVirtualIP(),) if cluster.vip else ()),
         *((UpdateServices(),) if cluster.service_load_balancer else ()),

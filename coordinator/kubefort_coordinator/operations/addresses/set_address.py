@@ -12,11 +12,13 @@ from kubefort.model.operation import SetAddressArguments
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.cluster import host_addresses
+from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.phases.addons import InstallAddon
 from kubefort_coordinator.phases.addresses import AnnounceAddresses, WaitForAddresses
 from kubefort_coordinator.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.state.records import HostRecord
@@ -82,6 +84,7 @@ def phases(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[Ph
         yield from (SwitchAddress(name, arguments.addresses[name]) for name in batch)
         if coordinator.records.require_host(batch[0]).role == CONTROL_PLANE:
             yield AnnounceAddresses(batch[0], batch)
+            yield from (InstallAddon(addon=each.name) for each in content.using_endpoint(coordinator))
         yield WaitForAddresses(hosts=batch)
 
     def serves_no_more(name: str) -> bool:

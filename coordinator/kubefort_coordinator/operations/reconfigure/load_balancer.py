@@ -23,8 +23,6 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, Refused, Unavailable, describe
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, canonical, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.model.addons import API_HOST
-from kubefort.model.addons import API_PORT as API_PORT_VARIABLE
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
 from kubefort.model.operation import LoadBalancerArguments
 from kubefort.model.spec import BalancerKind, VipKey
@@ -81,10 +79,6 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
         runs = spec.balancer and (spec.balancer.kind, spec.cluster.component(spec.balancer.kind).run_mode)
         return arguments.to == arguments.previous and runs == (balancer, arguments.run_mode)
 
-    variables = {API_HOST, API_PORT_VARIABLE}
-    addons = (
-        each for each in record.cluster.all_addons if variables & {*content.record_of(coordinator, each).variables}
-    )
     switch = (
         *((ServeVirtualIP(arguments=arguments),) if arguments.changes_vip and arguments.vip else ()),
         *((CheckEndpoint(arguments=arguments),) if checked else ()),
@@ -92,7 +86,7 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
         ApplyObjects(),
         ApplyCoreComponents(),
         WaitForKubeProxy(),
-        *install_phases(addons),
+        *install_phases(content.using_endpoint(coordinator)),
     )
     balanced = (each.name for each in members if kind_for(arguments.to, each.role))
     starting = rollout.batches(arguments, coordinator, (name for name in balanced if not keeps_balancer(name)))

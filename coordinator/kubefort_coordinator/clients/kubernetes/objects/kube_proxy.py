@@ -105,13 +105,14 @@ def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
             {"name": "lib-modules", "hostPath": {"path": "/lib/modules"}},
         ],
     }
-    metadata: Object = {"labels": labels}
-    if cluster.load_balancer != "none":
-        metadata["annotations"] = {"kubefort.io/api-server": node_api(cluster, cluster.endpoint)}
+    metadata: Object = {
+        "labels": labels,
+        "annotations": {"kubefort.io/api-server": node_api(cluster, cluster.endpoint)},
+    }
     if cluster.kube_proxy:
         read = {**cluster.kube_proxy, **({"strictARP": True} if needs_strict_arp(cluster) else {})}
         digest = hashlib.sha256(encode(read)).hexdigest()[:16]
-        metadata.setdefault("annotations", {})[READ_AT_START] = digest
+        metadata["annotations"][READ_AT_START] = digest
     return {
         "apiVersion": "apps/v1",
         "kind": "DaemonSet",
