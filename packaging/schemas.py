@@ -28,6 +28,7 @@ from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
+from kubefort.model.restore import RestorePlan
 from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
@@ -95,6 +96,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/agent-edit": edits.Record,
     "files/agent-ledger": tuple[Entry, ...],
     "files/backup-receipt": Receipt,
+    "files/restore-plan": RestorePlan,
     "files/bundle-manifest": Manifest,
     "files/cluster": ClusterFile,
     "files/coordinators": Coordinators,

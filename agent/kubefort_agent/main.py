@@ -23,8 +23,8 @@ COMMANDS = {
         "The command does not contact the coordinator. The exit code is 1 if a component is unhealthy.",
     ),
     "preflight": (
-        "Run the preflight checks that need no bundle, and print the findings as JSON.",
-        "The command reads a desired state from standard input. `kfctl init` runs it before a download.",
+        "Run the preflight checks, and print the findings as JSON.",
+        "The command reads a desired state from standard input. `kfctl init` and `kfctl restore` run it.",
     ),
     "support": (
         "Print this host's redacted logs and facts as lines of JSON.",
@@ -125,7 +125,8 @@ async def _preflight(root: Path) -> int:
     from kubefort_agent.host import Host
     from kubefort_agent.preflight.registry import EARLY_CHECKS, preflight
 
-    checks = await preflight(Host(root), decode(sys.stdin.buffer.read(), NodeSpec, "standard input"), EARLY_CHECKS)
+    spec = decode(sys.stdin.buffer.read(), NodeSpec, "standard input")
+    checks = await preflight(Host(root), spec, () if spec.artifacts else EARLY_CHECKS)
     sys.stdout.write(f"{encode(checks).decode()}\n")
     return 0
 

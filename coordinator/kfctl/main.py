@@ -50,9 +50,11 @@ SECTIONS = {
         "reset": "Remove a host without draining it, and clean it up.",
     },
     "etcd and recovery": {
+        "backup": "Save an encrypted backup of the cluster.",
+        "restore": "Restore the cluster from a backup on this new host.",
         "etcd": "Maintain, back up and restore etcd.",
         "relocate": "Bring back a cluster that was moved to another network.",
-        "coordinator": "Back up and restore the coordinator.",
+        "coordinator": "Restore or replicate the coordinator.",
     },
     "Security": {
         "certs": "Manage certificates and keys.",

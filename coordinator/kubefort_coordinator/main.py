@@ -18,21 +18,21 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.overview import SnapshotOverview
+from kubefort.model.restore import RestorePlan, RestoreRequest
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
-from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.cluster import backup_file, snapshots
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.daemon import backup
+from kubefort_coordinator.daemon import backup, restore_cluster
 from kubefort_coordinator.daemon.leadership import LeaderElection
 from kubefort_coordinator.daemon.metrics.endpoint import Endpoint
 from kubefort_coordinator.pki import operators
 from kubefort_coordinator.state import audit
 from kubefort_coordinator.state.records import Records, Settings
 from kubefort_coordinator.state.store.sqlite import SqliteStore
-from kubefort_coordinator.util import encryption
 
 
 def parser() -> argparse.ArgumentParser:
@@ -89,7 +89,7 @@ def parser() -> argparse.ArgumentParser:
 
     command = add_command(
         "backup",
-        "Save an encrypted backup of the state, CAs and keys.",
+        "Save an encrypted backup of etcd, the state, CAs and keys.",
         "The coordinator can keep running. The passphrase or age public key is read from standard input.",
     )
     command.add_argument("file", type=Path, metavar="FILE", help="File to write the backup to.")
@@ -102,14 +102,20 @@ def parser() -> argparse.ArgumentParser:
     command.add_argument("file", type=Path, metavar="FILE", help="Backup to restore.")
     command.add_argument("--address", required=True, help=address_help)
 
+    add_command(
+        "prepare-restore",
+        "Fill a new state directory for `kfctl restore`.",
+        "The passphrase or age private key, and then the request, are read from standard input. The output is JSON.",
+    )
+
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
     return result
 
 
-def write_backup(state_dir: Path, file: Path, secret: str) -> None:
-    """Write the state directory to `file`, encrypted with `secret` (a passphrase or an age public key)."""
+def write_backup(state_dir: Path, file: Path, secret: str) -> str:
+    """Write a backup to `file`, encrypted with `secret` (a passphrase or age public keys). Return a warning, or ""."""
     with audit.local_command(state_dir, "Backup", file=str(file)):
-        backup.write(state_dir, file, secret)
+        return asyncio.run(backup.save(state_dir, file, secret))
 
 
 def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> str:
@@ -117,16 +123,19 @@ def restore_backup(state_dir: Path, file: Path, secret: str, address: str) -> st
 
     Raises InvalidInput if the file is not a readable backup, and Refused if the directory already contains state.
     """
-    try:
-        content = file.read_bytes()
-    except OSError as error:
-        raise InvalidInput(f"{file}: {error.strerror}", "pass a file from `kfctl coordinator backup`") from error
-    backup.restore(encryption.decrypt(content, secret), state_dir, address)
+    backup.restore(backup_file.read_state(file, secret), state_dir, address)
     with (
         audit.local_command(state_dir, "Restore", file=str(file)),
         contextlib.closing(Coordinator(state_dir)) as coordinator,
     ):
         return coordinator.pki.ca_cert_hash
+
+
+def prepare_restore(state_dir: Path, secret: str, request: RestoreRequest) -> RestorePlan:
+    """Fill a new state directory for the restore of a whole cluster."""
+    files.make_directory(state_dir, 0o700)
+    with audit.local_command(state_dir, "Restore", file=request.source):
+        return asyncio.run(restore_cluster.prepare(state_dir, request, secret))
 
 
 def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
@@ -203,7 +212,10 @@ def main() -> None:
         if arguments.command == "setup":
             print(setup(arguments.state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
         elif arguments.command == "backup":
-            write_backup(arguments.state_dir, arguments.file, _read_secret())
+            print(write_backup(arguments.state_dir, arguments.file, _read_secret()))
+        elif arguments.command == "prepare-restore":
+            secret, request = _read_secret(), document.decode(sys.stdin.readline(), RestoreRequest, "standard input")
+            print(document.encode(prepare_restore(arguments.state_dir, secret, request)).decode())
         elif arguments.command == "restore":
             print(restore_backup(arguments.state_dir, arguments.file, _read_secret(), arguments.address))
         elif arguments.command == "snapshots":

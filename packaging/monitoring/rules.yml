@@ -321,5 +321,5 @@ groups:
         keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "The coordinator backup is missing or out of date."
+          summary: "The backup is missing or out of date."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortbackupoutdated

@@ -15,6 +15,7 @@ from kubefort.config import loader, manifests
 from kubefort.errors import KubefortError
 from kubefort.model.bundle import MANIFEST, read_manifest
 from kubefort_agent.vip import auth, codec
+from kubefort_coordinator.cluster import backup_file
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.util import encryption
 from msgspec import inspect
@@ -88,7 +89,7 @@ def _bundle_manifests(inputs: Inputs, directory: Path) -> Iterator[Case]:
 def _backups(inputs: Inputs, directory: Path) -> Iterator[Case]:
     for held in World(directory).ports:
         held.close()
-    packed = backup._archive(backup._contents(directory / "state"))
+    packed = backup_file.archive(backup_file.contents(directory / "state"))
     key, target = encryption.new_key(), directory / "restored"
     encrypted = encryption.encrypt(packed, encryption.public_key(key))
     with tarfile.open(fileobj=io.BytesIO(packed)) as tar:
@@ -96,9 +97,17 @@ def _backups(inputs: Inputs, directory: Path) -> Iterator[Case]:
 
     def restore(data: bytes) -> None:
         try:
-            backup.restore(data, target, "192.0.2.2")
+            backup.restore(backup_file.members(data), target, "192.0.2.2")
         finally:
             shutil.rmtree(target, ignore_errors=True)
+
+    file = directory / "backup.tar"
+    backup_file.write(file, None, encrypted)
+    whole = file.read_bytes()
+
+    def read(data: bytes) -> None:
+        file.write_bytes(data)
+        backup_file.read_state(file, key)
 
     def repacked() -> bytes:
         name, archive = inputs.random.choice(sorted(members)), io.BytesIO()
@@ -117,6 +126,7 @@ def _backups(inputs: Inputs, directory: Path) -> Iterator[Case]:
         yield inputs.mutate_bytes(packed), restore
         yield gzip.compress(inputs.mutate_bytes(gzip.decompress(packed)[:2048]), 1, mtime=0), restore
         yield inputs.mutate_bytes(encrypted), lambda data: encryption.decrypt(data, key)
+        yield inputs.mutate_bytes(whole[:512]) + whole[512:], read
 
 
 def _vrrp(inputs: Inputs, directory: Path) -> Iterator[Case]:

@@ -75,10 +75,11 @@ def require_download_allowed(cluster: Cluster) -> None:
         )
 
 
-def download(cluster: Cluster, sources: Sources, report: Reporter, current: str = "") -> Path:
+def download(cluster: Cluster, sources: Sources, report: Reporter, current: str = "", keep: Iterable[str] = ()) -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
     The add-ons' charts and images are copied from the coordinator's bundle for the version `current`, if it has one.
+    Other downloads are deleted, except for the directories `keep`.
     Call this outside the event loop, which would delay Ctrl-C.
     """
     from kfctl.bundle.create import Contents, balancer_images, create, own_architecture
@@ -107,7 +108,7 @@ def download(cluster: Cluster, sources: Sources, report: Reporter, current: str 
                 "here, and pass it with --bundle",
             ) from error
         files.make_directory(paths.INCOMING, 0o700)
-        for other in set(paths.INCOMING.glob("v*")) - {directory}:
+        for other in set(paths.INCOMING.glob("v*")) - {directory, *map(Path, keep)}:
             shutil.rmtree(other)
         needed = DOWNLOAD_BYTES - sum(each.stat().st_size for each in directory.rglob("*"))
         if (free := shutil.disk_usage(paths.INCOMING).free) < needed:

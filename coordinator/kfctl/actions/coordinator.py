@@ -1,32 +1,18 @@
-"""Back up the coordinator, restore it on another host, and move its state between stores."""
+"""Restore the coordinator on another host, and move its state between stores."""
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
-import click
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import StoreKind
 from kubefort.model.operation import StoreArguments
 
-from kfctl.actions import leaderless
+from kfctl.actions import backup, leaderless
 from kfctl.actions.operation import perform
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
 from kfctl.output.formatting import print_result
-
-
-async def save(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
-    """Write the backup of this host's coordinator."""
-    if dry_run:
-        print_result(output, f"would back up the coordinator to {file}", "dry-run", file=str(file))
-        return
-    this_host.require_root("coordinator backup")
-    secret = recipient or _passphrase(new=True)
-    await coordinator_setup.call("cannot back up the coordinator", "backup", str(file.absolute()), stdin=f"{secret}\n")
-    text = f"Saved the coordinator backup to {file}. Keep it on another machine, together with an etcd snapshot."
-    print_result(output, text, "saved", file=str(file))
 
 
 async def restore(config: Path, file: Path, identity: Path | None, address: str, dry_run: bool, output: Output) -> None:
@@ -37,7 +23,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
         print_result(output, text, "dry-run", address=address, file=str(file))
         return
     this_host.require_root("coordinator restore")
-    secret = _key(identity) if identity is not None else _passphrase(new=False)
+    secret = backup.secret_to_decrypt(identity)
     failure = "cannot restore the coordinator"
     await coordinator_setup.call(failure, "restore", str(file.absolute()), "--address", address, stdin=f"{secret}\n")
     await coordinator_setup.coordinator(address, config)
@@ -63,20 +49,3 @@ async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, outpu
             return
         await leaderless.take_over(config)
     await perform(config, "store", StoreArguments(to), timeout, dry_run, output)
-
-
-def _passphrase(*, new: bool) -> str:
-    known = os.environ.get("KUBEFORT_PASSPHRASE")
-    return known or str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True))
-
-
-def _key(file: Path) -> str:
-    """Return the private key from an `age-keygen` file, skipping its comments."""
-    try:
-        lines = file.read_text().splitlines()
-    except OSError as error:
-        raise InvalidInput(f"cannot read {file}: {error.strerror}", "pass the file that `age-keygen` wrote") from error
-    key = next((line for line in lines if line.startswith("AGE-SECRET-KEY-")), "")
-    if not key:
-        raise InvalidInput(f"{file} has no AGE-SECRET-KEY- line", "pass the file that `age-keygen` wrote")
-    return key

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from kubefort.config import addon_files, host_files, loader
@@ -318,7 +319,7 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     cluster, _ = requested_cluster(options, file, [version])
     node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)
     if not is_member:
-        asyncio.run(_check_host(cluster, node, options.ignored))
+        asyncio.run(check_host(NodeSpec(0, cluster, node, "enrolled", ignored_checks=options.ignored)))
     return dataclasses.replace(options, bundles=(bundles.download(cluster, sources, report),))
 
 
@@ -332,14 +333,22 @@ def _missing_version(
     return wanted and Patches(None if file.trusted_keys else sources, report.note).resolve(wanted)
 
 
-async def _check_host(cluster: Cluster, node: Node, ignored: tuple[str, ...]) -> None:
-    """Run the agent's preflight checks that need no bundle. Raises Refused if one of them reports an error."""
-    spec = NodeSpec(0, cluster, node, "enrolled", ignored_checks=ignored)
-    answer = await run("kubefort-agent", "preflight", stdin=document.encode(spec))
-    checks = document.decode(answer.stdout.encode(), tuple[Check, ...], "the output of `kubefort-agent preflight`")
+async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> None:
+    """Run the agent's preflight checks, and `more`. Raises Refused if one reports an error that `spec` does not ignore.
+
+    For a spec without artifacts, the agent runs only the checks that need no bundle.
+    """
+
+    async def ask() -> list[Check]:
+        answer = await run("kubefort-agent", "preflight", stdin=document.encode(spec))
+        return document.decode(answer.stdout.encode(), list[Check], "the output of `kubefort-agent preflight`")
+
+    ignored = {name.lower() for name in spec.ignored_checks}
+    found = chain.from_iterable(await asyncio.gather(ask(), *more))
+    checks = [each for each in found if not ignored & {each.name.lower(), "all"}]
     if errors := [each for each in checks if each.severity == "error"]:
         lines = (f"  [{each.name}] {each.message}" + (f"\n    {each.hint}" if each.hint else "") for each in errors)
         raise Refused(
-            "\n".join((f"preflight checks failed on {node.name}:", *lines)),
-            "fix the errors, or pass --ignore-preflight-errors; nothing was downloaded or changed",
+            "\n".join((f"preflight checks failed on {spec.node.name}:", *lines)),
+            "fix the errors, or pass --ignore-preflight-errors; nothing was changed",
         )

@@ -1,4 +1,4 @@
-"""kfctl coordinator: back up and restore the coordinator."""
+"""kfctl coordinator: restore or replicate the coordinator."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating,
 
 @click.group()
 def command() -> None:
-    """Back up and restore the coordinator.
+    """Restore or replicate the coordinator.
 
     The coordinator stores the cluster's desired state, CAs and keys, and runs all operations. If it is down, Kubernetes
     keeps running, but you cannot join hosts or change the cluster with kfctl.
@@ -22,44 +22,10 @@ def command() -> None:
 @command.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option(
-    "--recipient",
-    default="",
-    metavar="PUBLIC_KEY",
-    help="Encrypt to this age public key (age1...) instead of a passphrase.",
-)
-@mutating()
-@output_option
-def backup(file: Path, recipient: str, dry_run: bool, output: Output) -> None:
-    """Save an encrypted backup of the coordinator.
-
-    Run this command as root on the coordinator's host. The coordinator keeps running. kfctl prompts for a passphrase
-    unless you set KUBEFORT_PASSPHRASE or pass --recipient.
-
-    The backup contains the coordinator state, the CAs and all keys, including the key that decrypts etcd snapshots. It
-    does not contain etcd snapshots or bundles. Anyone who can decrypt the backup has full control of the cluster.
-
-    Store FILE on another machine. Take a new backup after you change the cluster or revoke access. `kfctl doctor` warns
-    if the last backup is out of date.
-
-    \b
-    Examples:
-      # Save a backup that is protected by a passphrase
-      kfctl coordinator backup /root/coordinator.age
-      # Encrypt the backup to a key from age-keygen
-      kfctl coordinator backup /root/coordinator.age --recipient age1...
-    """
-    from kfctl.actions.coordinator import save
-
-    run(save(file, recipient, dry_run, output))
-
-
-@command.command()
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option(
     "--identity",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="File with the age private key, for a backup that was made with --recipient.",
+    help="File with the age private key, for a backup that is encrypted to a public key.",
 )
 @click.option(
     "--advertise-address",
@@ -76,11 +42,11 @@ def restore(
 ) -> None:
     """Restore the coordinator from a backup onto this host.
 
-    Use this command if the coordinator's host is permanently lost. It does not restore etcd data; for that, see
-    `kfctl etcd restore`. Make sure that the old coordinator cannot start again.
+    Use this command if the coordinator's host is permanently lost, but another control-plane host has survived. It
+    does not change etcd. If none has survived, use `kfctl restore`. Make sure that the old coordinator cannot start.
 
     Run the command as root, preferably on a control-plane host. The host needs the kubefort package and
-    must not have coordinator state yet. FILE is a backup from `kfctl coordinator backup`. kfctl prompts for the
+    must not have coordinator state yet. FILE is a backup from `kfctl backup`. kfctl prompts for the
     passphrase unless you set KUBEFORT_PASSPHRASE or pass --identity.
 
     Agents find the restored coordinator within about two minutes if it runs on a control-plane host or at the old
@@ -98,9 +64,9 @@ def restore(
     \b
     Examples:
       # Restore a backup that is protected by a passphrase
-      kfctl coordinator restore /root/coordinator.age
+      kfctl coordinator restore /root/backup.tar
       # Restore a backup that is encrypted to an age key
-      kfctl coordinator restore /root/coordinator.age --identity /root/key.txt
+      kfctl coordinator restore /root/backup.tar --identity /root/key.txt
     """
     from kfctl.actions.coordinator import restore
 

@@ -86,8 +86,8 @@ def snapshot() -> None:
     By default, the coordinator saves a snapshot every 6 hours and keeps the latest 12. To change this, set
     etcdSnapshots in cluster.yaml.
 
-    Snapshots are encrypted with a key that belongs to the coordinator. Save that key with `kfctl coordinator backup`:
-    you cannot restore a snapshot without it.
+    Snapshots are encrypted with a key that belongs to the coordinator. To survive the loss of all control-plane
+    hosts, you need a backup: run `kfctl backup`, or set etcdSnapshots.recipients, which makes every snapshot one.
     """
 
 
@@ -128,7 +128,7 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Import an etcd snapshot from a file.
 
-    FILE must be on the coordinator's host. It can be an encrypted snapshot of this cluster or a file from
+    FILE must be on the coordinator's host. It can be a snapshot or a backup of this cluster, or a file from
     `etcdctl snapshot save`. NAME is the name to store it under. Without NAME, a snapshot that Kubefort saved keeps its
     name, and any other is called added-TIME. An imported snapshot is kept until you delete it.
 
@@ -137,7 +137,7 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
     \b
     Examples:
       # Import a snapshot that you kept on another machine
-      kfctl etcd snapshot add /root/etcd-20261222T060000Z.db.gz.age
+      kfctl etcd snapshot add /root/etcd-20261222T060000Z.tar
     """
     from kubefort.model.etcd_operation import SnapshotArguments
 
@@ -184,6 +184,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
 
     The VERIFIED column shows when a snapshot last passed a test restore. It shows "no" if the file is damaged, or is
     not on the coordinator's host. Import another copy of such a snapshot with `kfctl etcd snapshot add`.
+    The BACKUP column shows whether `kfctl restore` accepts the file.
 
     \b
     Examples:
@@ -197,7 +198,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
     if output == "json":
         echo_json(found)
         return
-    rows = [("SNAPSHOT", "CREATED", "VERIFIED", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3")]
+    rows = [("SNAPSHOT", "CREATED", "VERIFIED", "KUBERNETES", "KEYS", "REVISION", "SIZE", "IN S3", "BACKUP")]
     for each in found:
         checked = clock(each.verified) if each.verified else "no"
         numbers = (str(each.keys), str(each.revision), size(each.size))
@@ -209,6 +210,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
                 each.kubernetes_version or "unknown",
                 *numbers,
                 "yes" if each.uploaded else "no",
+                "yes" if each.backup else "no",
             )
         )
     click.echo(columns(rows))
@@ -310,9 +312,7 @@ def restore(
     2. If you run three coordinators and none is the leader, run this command
        as root on a surviving control-plane host. One coordinator does the
        restore, and the others start again when their hosts are back.
-    3. If no control-plane host is left, join a new one. Its `kfctl join`
-       waits for etcd. Run the restore in another shell: it aborts the
-       waiting command and completes the join.
+    3. If no control-plane host is left, use `kfctl restore` instead.
 
     One host first tests the restore. If that fails, nothing is stopped.
 

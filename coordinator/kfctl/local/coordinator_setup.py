@@ -61,10 +61,10 @@ async def _setup(address: str, *more: str) -> str:
     return await call("cannot set up the coordinator", "setup", "--address", address, *more)
 
 
-async def call(failure: str, *arguments: str, stdin: str = "") -> str:
+async def call(failure: str, *arguments: str, stdin: str = "", timeout: float = 120.0) -> str:
     """Run `kubefort-coordinator` and return its output. Raises KubefortError with `failure` and its stderr."""
     try:
-        return (await run(BINARY, *arguments, timeout=120, stdin=stdin.encode())).stdout
+        return (await run(BINARY, *arguments, timeout=timeout, stdin=stdin.encode())).stdout
     except CommandFailed as error:
         if error.code == 127:
             raise InvalidInput(f"{BINARY} is not installed on this host", "install the package kubefort") from error

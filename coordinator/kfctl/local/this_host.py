@@ -101,6 +101,16 @@ async def addresses(preferred: str = "") -> tuple[str, ...]:
     return tuple(info["local"] for infos in each for info in infos if not info.get("temporary"))
 
 
+async def networks() -> tuple[str, ...]:
+    """Return the CIDRs that this host reaches without a gateway."""
+    found = []
+    for family, everything in (("-4", "0.0.0.0/0"), ("-6", "::/0")):
+        routes = json.loads((await run("ip", family, "-json", "route", timeout=10, check=False)).stdout or "[]")
+        direct = (each["dst"] for each in routes if not {"gateway", "via", "nexthops", "type"} & {*each})
+        found += [everything if each == "default" else each for each in direct]
+    return tuple(found)
+
+
 async def advertise_address() -> str:
     """Detect the advertise address: the source address of the default route, or the host's only address."""
     found = source_address()

@@ -149,7 +149,7 @@ class Enrolment(EnrolmentServiceServicer):
 
     def _record_event(self, host: HostRecord, known: HostRecord | None) -> None:
         who, where = f"{host.name} ({host.role}, {host.address})", f"from {CALLER.get().address}"
-        if known is None:
+        if known is None or (not known.certificate_not_after and known.stage == "enrolled"):
             self._coordinator.events.record(host.name, "HostEnrolled", f"{who} enrolled {where}")
         else:
             message = f"{who} re-enrolled {where} with a new key; its previous client certificate is revoked"
@@ -248,5 +248,8 @@ class Enrolment(EnrolmentServiceServicer):
             ).id
         if host.joined or (not cluster.bootstrapped and cluster.entry(host.name) is not None):
             return ""
+        latest = self._coordinator.records.operation_of(host.name)
+        if latest is not None and latest.state.kind == "restore" and not self._coordinator.hosts.control_planes("node"):
+            return ""  # the restore sets the host up
         # This resumes an unfinished join, even an aborted one: an operator created the token for this very host.
         return self._runner.begin("join", JoinArguments(host.name), requested_by=f"host/{host.name}").id

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import configparser
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,20 +34,24 @@ class Stored:
 
 @dataclass(frozen=True)
 class Bucket:
-    """A `directory` under the prefix. `credentials` is a file like ~/.aws/credentials. Methods raise KubefortError."""
+    """A `directory` under the prefix. Methods raise KubefortError.
+
+    `credentials` is a file like ~/.aws/credentials. With None, the keys are the user's own, as for the AWS CLI.
+    """
 
     settings: S3
     directory: str
-    credentials: Path
+    credentials: Path | None
 
     def __str__(self) -> str:
         return f"s3://{self.settings.bucket}/{self._key('')}"
 
-    async def contents(self) -> list[Stored]:
-        """List the objects, oldest first."""
-        found = await self._call(lambda client: [*client.list_objects(self.settings.bucket, self._key(""))])
+    async def contents(self, below: str | None = None) -> list[Stored]:
+        """List the objects, oldest first. With `below`, list all whose names start with it, also in subdirectories."""
+        prefix, deep = self._key(below or ""), below is not None
+        found = await self._call(lambda client: [*client.list_objects(self.settings.bucket, prefix, recursive=deep)])
         stored = (
-            Stored(each.object_name.rpartition("/")[2], each.size or 0, each.last_modified.timestamp())
+            Stored(each.object_name.removeprefix(self._key("")), each.size or 0, each.last_modified.timestamp())
             for each in found
             if each.object_name and each.last_modified
         )
@@ -67,13 +72,16 @@ class Bucket:
 
     def _keys(self) -> tuple[str, str]:
         """Return the access key and the secret key. Errors never quote the file, because it contains secrets."""
-        file = configparser.ConfigParser(interpolation=None)
+        access, secret = os.environ.get("AWS_ACCESS_KEY_ID"), os.environ.get("AWS_SECRET_ACCESS_KEY")
+        if self.credentials is None and access and secret:
+            return access, secret
+        file, path = configparser.ConfigParser(interpolation=None), self.credentials or Path.home() / ".aws/credentials"
         try:
-            file.read(self.credentials)
+            file.read(path)
             return file.get("default", "aws_access_key_id"), file.get("default", "aws_secret_access_key")
         except (configparser.Error, UnicodeError):
             raise KubefortError(
-                f"{self.credentials} is missing, or has no keys for {self}",
+                f"{path} is missing, or has no keys for {self}",
                 "create it with mode 0600 and three lines: [default], aws_access_key_id=..., aws_secret_access_key=...",
             ) from None
 
@@ -111,5 +119,7 @@ class Bucket:
                 why = f"{error.code}: {error.message}" if isinstance(error, S3Error) else describe(error)[:300]
                 raise KubefortError(
                     f"{self} at {self.settings.endpoint}: {why}",
-                    f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}",
+                    f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}"
+                    if self.credentials
+                    else "check --s3-endpoint, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
                 ) from error

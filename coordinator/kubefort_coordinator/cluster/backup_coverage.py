@@ -1,4 +1,4 @@
-"""What the last coordinator backup holds, compared with what a restore would need now.
+"""What the last backup holds, compared with what a restore would need now.
 
 A backup leaves a receipt in the coordinator's directory: a digest of each thing that cannot be recreated.
 """

@@ -20,6 +20,7 @@ from kubefort.system.paths import SNAPSHOTS
 from kubefort_coordinator.clients.etcd import snapshot_contents
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import check, save
+from kubefort_coordinator.cluster import backup_file
 from kubefort_coordinator.cluster.etcd_members import member_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
@@ -60,7 +61,7 @@ def _path(state: Path, record: SnapshotRecord) -> Path:
 def listed(state: Path, records: Records) -> list[SnapshotRecord]:
     """Return all snapshots, oldest first. One counts as verified only while its file is on this host.
 
-    A backup has the records but not the files. `state` is the coordinator's directory.
+    A restored coordinator has the records but not the files. `state` is the coordinator's directory.
     """
     return [
         each if _path(state, each).exists() else msgspec.structs.replace(each, verified=0.0)
@@ -116,23 +117,26 @@ async def create(coordinator: Coordinator, name: str = "", series: str = retenti
 
     Raises Unavailable if no member is healthy.
     """
-    async with coordinator.etcd() as etcd:
-        source = await _healthy_endpoint(etcd)
-        require_space_for(coordinator, (await etcd.status(source)).db_size)
-        async with workspace(coordinator) as work:
-            plain = work / "snapshot.db"
-            await save(etcd.snapshot(source), plain)
-            found = await _examine(coordinator, plain)
-            version = coordinator.records.require_cluster().cluster.kubernetes_version
-            name = name or _free_name(coordinator, series)
-            record = msgspec.structs.replace(found, name=name, created=found.verified, kubernetes_version=version)
-            record = await _store(coordinator, plain, record)
+    async with workspace(coordinator) as work:
+        record = await take(coordinator, work / "snapshot.db", name, series)
+        record = await _store(coordinator, work / "snapshot.db", record)
     await _drop_expired(coordinator)
     return record
 
 
+async def take(coordinator: Coordinator, plain: Path, name: str = "", series: str = retention.MANUAL) -> SnapshotRecord:
+    """Write a new snapshot to `plain` in a workspace, verify it, and return a record that is not stored yet."""
+    version = coordinator.records.require_cluster().cluster.kubernetes_version
+    async with coordinator.etcd() as etcd:
+        source = await _healthy_endpoint(etcd)
+        require_space_for(coordinator, (await etcd.status(source)).db_size)
+        await save(etcd.snapshot(source), plain)
+    found, name = await _examine(coordinator, plain), name or _free_name(coordinator, series)
+    return msgspec.structs.replace(found, name=name, created=found.verified, kubernetes_version=version)
+
+
 async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted_only: bool = False) -> SnapshotRecord:
-    """Import a snapshot file from this host: one that Kubefort encrypted, or one from `etcdctl snapshot save`.
+    """Import a snapshot file from this host: a snapshot or backup of this cluster, or one from `etcdctl snapshot save`.
 
     Without `name`, it gets the name of the snapshot with the same digest, or else the name in Kubefort's file name.
 
@@ -141,8 +145,7 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
     """
     try:
         size, created = file.stat().st_size, file.stat().st_mtime
-        with file.open("rb") as reader:
-            is_encrypted = encrypted_only or reader.read(len(encryption.MAGIC)) == encryption.MAGIC
+        is_encrypted = backup_file.is_own(file) or encrypted_only
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "specify a file on the coordinator's host") from error
     require_space_for(coordinator, size * (COMPRESSION_RATIO if is_encrypted else 1))
@@ -152,9 +155,11 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
             await asyncio.to_thread(_copy, file, encrypted)
             key = coordinator.pki.snapshot_key
             try:  # decrypt the copy, because the original may still be growing
-                await asyncio.to_thread(encryption.decrypt_file, encrypted, plain, key)
+                await asyncio.to_thread(backup_file.decrypt_snapshot, encrypted, plain, key)
             except KubefortError as error:
-                raise KubefortError(f"{file} cannot be decrypted: {error.__cause__}", error.hint) from error
+                raise KubefortError(
+                    f"{file} cannot be decrypted: {error.__cause__ or error.message}", error.hint
+                ) from error
         else:
             await asyncio.to_thread(shutil.copyfile, file, plain)
         found = await _examine(coordinator, plain)
@@ -195,25 +200,41 @@ async def _examine(coordinator: Coordinator, plain: Path) -> SnapshotRecord:
 async def _store(coordinator: Coordinator, plain: Path, record: SnapshotRecord) -> SnapshotRecord:
     """Encrypt a verified snapshot unless an encrypted copy is next to it, and record it with that file's checksum.
 
+    If the cluster has recipients, a new snapshot gets the coordinator's state, which makes it a backup.
     Raises Refused if a different snapshot has its name.
     """
     ensure_key(coordinator)
     encrypted = plain.with_suffix(".encrypted")
+    recipients = " ".join(coordinator.records.require_cluster().cluster.etcd_snapshots.recipients)
+    state: dict[str, bytes] = {}
+    if recipients and not record.imported:
+        record = msgspec.structs.replace(record, backup=True)
+        await coordinator.records.store.durable()
+        state = await asyncio.to_thread(backup_file.contents, coordinator.directory, record)
     if not encrypted.exists():
-        await asyncio.to_thread(encryption.encrypt_file, plain, encrypted, coordinator.pki.snapshot_key)
+        await asyncio.to_thread(_pack, plain, encrypted, coordinator.pki.snapshot_key, state, recipients)
     size, sha256 = encrypted.stat().st_size, await asyncio.to_thread(files.sha256, encrypted)
     record = msgspec.structs.replace(record, size=size, sha256=sha256)
     for known in coordinator.records.snapshots():
         if (known.name, known.data_sha256) == (record.name, record.data_sha256):
             record = msgspec.structs.replace(record, created=known.created, uploaded=known.uploaded)
+            record = msgspec.structs.replace(record, backup=known.backup) if known.sha256 == sha256 else record
     await _protect_existing(coordinator, record)
     os.replace(encrypted, directory(coordinator) / record.artifact.name)
     files.sync_directory(directory(coordinator))
     coordinator.records.put_snapshot(record)
+    if state:
+        backup_file.keep_receipt(coordinator.directory, state)
     coordinator.events.record(
         "", "SnapshotSaved", f"saved and verified etcd snapshot {record.name} ({record.size >> 10} KiB)"
     )
     return record
+
+
+def _pack(plain: Path, target: Path, key: str, state: dict[str, bytes], recipients: str) -> None:
+    member = plain.with_name(backup_file.SNAPSHOT)
+    encryption.encrypt_file(plain, member, key)
+    backup_file.write(target, member, encryption.encrypt(backup_file.archive(state), recipients) if state else b"")
 
 
 async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
@@ -232,6 +253,8 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
     require_space_for(coordinator, record.data_size)
     try:
         async with decrypted(coordinator, record) as plain:
+            if await asyncio.to_thread(files.sha256, plain) != record.data_sha256:
+                raise KubefortError("it has other etcd data than was saved")
             await check(tool, plain)
     except (KubefortError, OSError) as error:
         why = error.message if isinstance(error, KubefortError) else str(error)
@@ -316,7 +339,8 @@ async def decrypted(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIt
     if not source.exists():
         raise KubefortError(f"{source} is missing", how_to_recover(record))
     async with workspace(coordinator) as work:
-        await asyncio.to_thread(encryption.decrypt_file, source, work / "snapshot.db", coordinator.pki.snapshot_key)
+        key = coordinator.pki.snapshot_key
+        await asyncio.to_thread(backup_file.decrypt_snapshot, source, work / "snapshot.db", key)
         yield work / "snapshot.db"
 
 

@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+from pathlib import Path
 
 import msgspec
 from kubefort.errors import Refused
+from kubefort.model.cluster import S3
 from kubefort.system import files
 
 from kubefort_coordinator.clients.s3 import Bucket, Stored
 from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
+from kubefort_coordinator.util.disk_space import require_disk_space
+from kubefort_coordinator.util.text import format_names
 
 
 def bucket(coordinator: Coordinator) -> Bucket:
@@ -96,6 +100,27 @@ async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
         record = await snapshots.add(coordinator, file, name, encrypted_only=True)
     _mark_uploaded(coordinator, record)
     return record
+
+
+async def download_backup(url: str, endpoint: str, target: Path) -> str:
+    """Download the object s3://BUCKET/KEY, or the newest one below s3://BUCKET/PREFIX, and return its URL.
+
+    Raises Refused if there is none, or if several clusters have theirs below the prefix.
+    """
+    name, _, prefix = url.removeprefix("s3://").strip("/").partition("/")
+    store = Bucket(S3(name, endpoint, os.environ.get("AWS_REGION", "")), "", None)
+    listed = await store.contents(prefix)
+    below = (each for each in listed if f"/{each.name}".startswith(f"/{prefix}/" if prefix else "/"))
+    found = [each for each in listed if each.name == prefix] or [
+        each for each in below if each.name.endswith(SNAPSHOT_SUFFIX)
+    ]
+    if not found:
+        raise Refused(f"there is no backup at {url}", "pass the bucket and the prefix from etcdSnapshots.s3")
+    if len(clusters := sorted({f"s3://{name}/{each.name}".rpartition("/")[0] for each in found})) > 1:
+        raise Refused(f"{url} has the backups of several clusters", f"pass one of {format_names(clusters, 20)}")
+    require_disk_space(target.parent, found[-1].size, "downloading the backup")
+    await store.get(found[-1].name, target)
+    return f"s3://{name}/{found[-1].name}"
 
 
 def _mark_uploaded(coordinator: Coordinator, record: SnapshotRecord) -> None:

@@ -13,7 +13,7 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.system import log
 
-from kubefort_coordinator.cluster import etcd_repair, replication, snapshots, vip
+from kubefort_coordinator.cluster import backup_coverage, etcd_repair, replication, snapshots, vip
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.services import keys
@@ -30,6 +30,8 @@ FIRST_AFTER_S = 600.0
 """Seconds between the end of the bootstrap and the first scheduled snapshot."""
 RETRY_AFTER_S = 3600.0
 """Seconds before a failed snapshot is retried."""
+BACKUP_AFTER_S = 600.0
+"""Seconds from one automatic snapshot until a change can cause the next one."""
 
 
 def rotation_due(coordinator: Coordinator) -> bool:
@@ -74,12 +76,30 @@ def snapshot_due(coordinator: Coordinator) -> bool:
     return not any(0 <= now - each.created < record.cluster.etcd_snapshots.interval_hours * 3600.0 for each in lasting)
 
 
+def backup_due(coordinator: Coordinator) -> bool:
+    """Return whether snapshots are backups, the last backup is out of date, and no operation is running."""
+    record, now = coordinator.records.cluster(), coordinator.clock()
+    settings = record.cluster.etcd_snapshots if record is not None and record.bootstrapped else None
+    if settings is None or not settings.recipients or not settings.interval_hours:
+        return False
+    states = [each.state for each in coordinator.records.operations()]
+    tries = [each for each in states if (each.kind, each.requested_by) == ("etcd-snapshot", "scheduler")]
+    if any(each.status == "running" for each in states):
+        return False
+    if tries and 0 <= now - tries[-1].ended < (RETRY_AFTER_S if tries[-1].error else BACKUP_AFTER_S):
+        return False
+    backup = backup_coverage.last_backup(coordinator.directory, coordinator.records)
+    return backup is None or bool(backup.missing_keys or backup.changed)
+
+
 async def _rebuild(coordinator: Coordinator) -> Document | None:
     return etcd_repair.member_to_rebuild(coordinator)
 
 
 async def _snapshot(coordinator: Coordinator) -> Document | None:
-    return SnapshotArguments(scheduled=True) if snapshot_due(coordinator) else None
+    if snapshot_due(coordinator):
+        return SnapshotArguments(scheduled=True)
+    return SnapshotArguments(after_change=True) if backup_due(coordinator) else None
 
 
 async def _rotate(coordinator: Coordinator) -> Document | None:

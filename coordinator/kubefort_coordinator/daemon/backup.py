@@ -1,149 +1,103 @@
-"""Back up and restore the coordinator's state, CAs and secrets, none of which can be recreated.
-
-A backup omits bundles, packages and etcd snapshots (control-plane hosts keep those too), but has the snapshot key.
-"""
+"""Back up a cluster on its coordinator's host, and restore the coordinator. cluster.backup_file has the format."""
 
 from __future__ import annotations
 
 import contextlib
-import gzip
-import io
-import re
-import tarfile
 import tempfile
 import time
-import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
 import msgspec
-from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document
+from kubefort.errors import KubefortError, Refused, describe
 from kubefort.system import files, paths
 
-from kubefort_coordinator.clients.helm import WORKSPACE
-from kubefort_coordinator.cluster import backup_coverage
+from kubefort_coordinator.cluster import backup_file, snapshots
+from kubefort_coordinator.cluster.backup_file import MIGRATED, RECORD, REPLICA
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state.audit import SPOOL
-from kubefort_coordinator.state.records import Records, Settings
+from kubefort_coordinator.state.records import Records, Settings, SnapshotRecord
 from kubefort_coordinator.state.records.documents import RoutesRecord
 from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.util import encryption
 
-RECORD, REPLICA = paths.DATABASE.name, paths.REPLICA.name
-MIGRATED = f"{RECORD}.migrated"
-"""The state that a newer coordinator wrote before its self-upgrade was rolled back."""
-_EXCLUDED = {
-    paths.BEFORE_MIGRATION.name,
-    MIGRATED,
-    "bundles",
-    "packages",
-    "snapshots",
-    SPOOL,
-    WORKSPACE,
-    *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm")),
-}
-_NAME = re.compile(r"(?!\.\.?\Z)[^\0]{1,200}")
-MAX_BYTES = 1 << 30
-"""The size of a backup's files together. The state of thousands of hosts takes a small part of this."""
 
+async def save(directory: Path, file: Path, secret: str) -> str:
+    """Write a backup with a new etcd snapshot. The coordinator need not run, or lead. Return a warning, or "".
 
-def write(directory: Path, file: Path, secret: str) -> None:
-    """Write an encrypted backup of a coordinator, running or not, then record what it covers.
-
-    `secret` is a passphrase or an age public key. Raises Refused if `file` exists and is not an age file, and
-    KubefortError if there is no coordinator state in `directory`.
+    Raises Refused if `file` exists, and is not a backup or may have newer etcd data than is at hand.
     """
-    if file.exists() and not _is_replaceable(file):
-        raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
-    contents = _contents(directory)
-    files.write(file.absolute(), encryption.encrypt(_archive(contents), secret), 0o600)
-    files.write(directory / backup_coverage.RECEIPT, contents[backup_coverage.RECEIPT], 0o600)
+    _require_replaceable(file)
+    with (
+        backup_file.opened(directory, copy_database(backup_file.database(directory))) as store,
+        contextlib.closing(Coordinator(directory, store)) as coordinator,
+    ):
+        async with snapshots.workspace(coordinator) as work:
+            encrypted, warning = work / backup_file.SNAPSHOT, ""
+            record: SnapshotRecord | None
+            try:
+                record = await snapshots.take(coordinator, work / "snapshot.db")
+                encryption.encrypt_file(work / "snapshot.db", encrypted, coordinator.pki.snapshot_key)
+            except KubefortError as error:
+                if file.exists() and file.stat().st_size:
+                    hint = f"{file} was kept; to save a backup without a new snapshot, choose another file name"
+                    raise Refused(error.message, hint) from error
+                record, warning = _earlier_snapshot(coordinator, encrypted, error.message)
+            write(directory, file, secret, (record, encrypted) if record else None)
+    return warning
 
 
-def _is_replaceable(file: Path) -> bool:
-    if not file.is_file():
-        return False
-    with file.open("rb") as reader:
-        return reader.read(len(encryption.MAGIC)) in (b"", encryption.MAGIC)
+def _earlier_snapshot(coordinator: Coordinator, target: Path, why: str) -> tuple[SnapshotRecord | None, str]:
+    """Copy the newest intact snapshot to `target`, and return it with a warning."""
+    for record in reversed(snapshots.usable(coordinator)):
+        if files.sha256(file := snapshots.path(coordinator, record)) == record.sha256:
+            backup_file.copy_snapshot(file, target)
+            taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.created))
+            return record, f"{why}; the backup has the snapshot {record.name} from {taken} instead"
+    return None, f"{why}; the backup has no etcd data, and is useful only for `kfctl coordinator restore`"
 
 
-def _contents(directory: Path) -> dict[str, bytes]:
-    record = next((directory / name for name in (RECORD, REPLICA) if (directory / name).exists()), None)
-    if record is None:
-        raise KubefortError(f"no coordinator state found in {directory}", "run this command on the coordinator host")
-    # Keys can be added or removed meanwhile. Read them before and after the database, to get every key it refers to.
-    found = dict(_files(directory))
-    found[RECORD] = copy_database(record)
-    found |= {name: content for name, content in _files(directory) if name not in found}
-    with tempfile.TemporaryDirectory(dir=directory, prefix=".backup-") as temporary:
-        files.write(Path(temporary) / RECORD, found[RECORD], 0o600)
-        with contextlib.closing(SqliteStore(Path(temporary) / RECORD)) as store:
-            found[backup_coverage.RECEIPT] = document.encode(
-                backup_coverage.receipt(found, Records(store), time.time())
-            )
-    return found
+def write(directory: Path, file: Path, secret: str, snapshot: tuple[SnapshotRecord, Path] | None = None) -> None:
+    """Write a backup, and record what it covers. `secret` is a passphrase, or age public keys separated by spaces.
 
-
-def _archive(found: Mapping[str, bytes]) -> bytes:
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
-        for name, content in sorted(found.items()):
-            info = tarfile.TarInfo(name)
-            info.size, info.mode, info.mtime = len(content), 0o600, int(time.time())
-            tar.addfile(info, io.BytesIO(content))
-    return archive.getvalue()
-
-
-def _files(directory: Path) -> Iterator[tuple[str, bytes]]:
-    for path in directory.rglob("*"):
-        relative = path.relative_to(directory)
-        if not _EXCLUDED & {*relative.parts} and path.is_file():
-            yield relative.as_posix(), path.read_bytes()
-
-
-def _members(archive: bytes) -> dict[str, bytes]:
-    """Return the files of a backup by name. Raises InvalidInput unless all of them can be written."""
-    problem, hint = "the file is not a coordinator backup", "create one with `kfctl coordinator backup`"
-    contents: dict[str, bytes] = {}
+    `snapshot` has the record and the encrypted data. Raises Refused if `file` exists and is not a backup.
+    """
+    _require_replaceable(file)
+    record, encrypted = snapshot or (None, None)
+    contents = backup_file.contents(directory, record)
     try:
-        with gzip.open(io.BytesIO(archive)) as stream:
-            plain = stream.read(MAX_BYTES + 1)  # reading to the end also verifies the checksum
-        if len(plain) > MAX_BYTES:
-            raise InvalidInput(f"{problem}: it contains more than {MAX_BYTES >> 20} MiB", hint)
-        with tarfile.open(fileobj=io.BytesIO(plain), mode="r:") as tar:
-            for each in tar:
-                if each.isreg() and not each.issparse() and (content := tar.extractfile(each)):
-                    contents[each.name] = content.read()
-    except (tarfile.TarError, zlib.error, EOFError, OSError, ValueError) as error:
-        raise InvalidInput(f"{problem}: {error}", hint) from error
-    if RECORD not in contents:
-        raise InvalidInput(f"{problem}: it has no {RECORD}", hint)
-    for name in contents:
-        is_below_a_file = any(str(each) in contents for each in PurePosixPath(name).parents)
-        if is_below_a_file or not all(_NAME.fullmatch(part) for part in name.split("/")):
-            raise InvalidInput(f"{problem}: it has a file with the invalid name {name!r:.200}", hint)
-    return contents
+        backup_file.write(file.absolute(), encrypted, encryption.encrypt(backup_file.archive(contents), secret))
+    except OSError as error:
+        raise KubefortError(f"cannot write {file}: {describe(error)}", f"check `df -h {file.parent}`") from error
+    backup_file.keep_receipt(directory, contents)
 
 
-def restore(archive: bytes, directory: Path, address: str) -> None:
-    """Extract a backup into `directory`, as the state of a coordinator that supersedes the one that was backed up.
+def _require_replaceable(file: Path) -> None:
+    if file.exists() and not (file.is_file() and (not file.stat().st_size or backup_file.is_own(file))):
+        raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
 
-    The database is written last and with all its changes, so an interrupted restore can be repeated.
+
+def restore(found: Mapping[str, bytes], directory: Path, address: str) -> str:
+    """Write a backup's files to `directory`, as the state of a coordinator that supersedes the one that was backed up.
+
+    Return the address of that one. The database is written last and with all its changes, so an interrupted restore
+    can be repeated.
     """
     if (directory / RECORD).exists() or (directory / REPLICA).exists():
         hint = f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`"
         if not (directory / RECORD).exists():
             hint = f"it is newer than a backup: run `kfctl coordinator store sqlite --force` to use it; {hint}"
         raise Refused(f"{directory} already contains coordinator state", hint)
-    contents = _members(archive)
+    contents = {name: content for name, content in found.items() if name != backup_file.SNAPSHOT_RECORD}
     files.make_directory(directory, 0o700)
+    with backup_file.opened(directory, contents[RECORD]) as store:
+        former = Records(store).settings().address
     contents[RECORD] = _as_restored(contents[RECORD], directory, address, "was restored from a backup")
     for name in sorted(contents, key=lambda name: name == RECORD):
         files.make_directory((directory / name).parent, 0o700)
         if (directory / name).is_file() and (directory / name).read_bytes() != contents[name]:  # may be a newer key
             files.set_aside(directory / name, f"{PurePosixPath(name).name}.replaced")
         files.write(directory / name, contents[name], 0o600)
+    return former
 
 
 def roll_back(directory: Path) -> None:

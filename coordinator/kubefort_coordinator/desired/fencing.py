@@ -24,6 +24,7 @@ from kubefort_coordinator.state.events import EventRecorder
 from kubefort_coordinator.state.records import Records
 
 _NO_ROUTES = RouteTable(0, "")
+_NEVER_REVERTED = {"spec", "stage", "artifacts", "upgrade", "secrets", "key_versions", "rotating_keys"}
 
 
 class Fencing:
@@ -78,9 +79,15 @@ class Fencing:
                 self._events.warn_rarely(name, "HostDiverged", f"waiting for {self.blocker(name)}")
 
     def may_send_spec(self, name: str) -> bool:
-        """Return whether a host may receive its spec. A diverged host whose spec matches again is synced first."""
-        if name in self._diverged and not self.diverged_fields(name):
-            self.force_sync(name)
+        """Return whether a host may receive its spec. A diverged host whose spec matches again is synced first.
+
+        After `kfctl restore`, the operator has accepted the loss of later changes. A host is then synced unless that
+        would revert its versions or keys.
+        """
+        if name in self._diverged:
+            fields, record = {*self.diverged_fields(name)}, self._records.require_cluster()
+            if not fields or (record.reverted_term == record.term and not fields & _NEVER_REVERTED):
+                self.force_sync(name)
         return name not in self._diverged
 
     def diverged_fields(self, name: str) -> list[str]:

@@ -47,7 +47,7 @@ _NOT_FOR_WORKERS = {
     for name in (
         *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "restarts", "health_baseline"),
         *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
-        *("etcd_token", "restored", "revision", "revision_time", "unconfirmed"),
+        *("etcd_token", "restored", "revision", "revision_time", "unconfirmed", "reverted_term"),
     )
 }
 """The ClusterRecord fields that no worker's spec depends on, with their defaults."""

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from kubefort_coordinator.engine.concurrency import INTERRUPTIONS, Interruption
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.planner import Planner
+from kubefort_coordinator.operations import restore_cluster
 from kubefort_coordinator.operations.addresses import relocate, set_address
 from kubefort_coordinator.operations.apply import planner as apply
 from kubefort_coordinator.operations.certs import import_signed, renew, rotate, rotate_fleet_ca, rotate_snapshot_key
@@ -54,7 +55,7 @@ GROUPS: Mapping[str, tuple[OperationType, ...]] = {
         force_sync.OPERATION_TYPE,
         confirm_restore.OPERATION_TYPE,
     ),
-    "restore": (restore.OPERATION_TYPE, relocate.OPERATION_TYPE),
+    "restore": (restore.OPERATION_TYPE, restore_cluster.OPERATION_TYPE, relocate.OPERATION_TYPE),
 }
 OPERATION_TYPES: Mapping[str, OperationType] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}
 PLANNERS: Mapping[str, Planner] = {each.name: each for each in (apply.PLANNER, multi_minor.PLANNER)}

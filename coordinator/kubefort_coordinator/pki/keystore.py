@@ -168,7 +168,7 @@ class Pki:
         """Move the cluster's CAs, secrets and snapshots to retired-N after its last host is gone. Deletes nothing."""
         number = next(n for n in range(1, 10_000) if not (self._directory / f"retired-{n}").exists())
         key = self._directory / "pki/snapshots.key"
-        if key.exists() and any(self._directory.glob("snapshots/*.age")):  # joining other coordinators replaces the key
+        if key.exists() and any(self._directory.glob("snapshots/*.tar")):  # joining other coordinators replaces the key
             files.make_directory(self._directory / f"retired-{number}", 0o700)
             files.write(self._directory / f"retired-{number}" / key.name, key.read_bytes(), 0o600)
         for path in (self._directory / "pki/cluster", self._directory / "secrets", self._directory / "snapshots"):

@@ -15,8 +15,6 @@ import pyrage
 from kubefort.errors import InvalidInput, KubefortError
 
 _GZIP = 16 + zlib.MAX_WBITS
-MAGIC = b"age-encryption.org/v1"
-"""The first bytes of an age file."""
 TRIES = 10
 """Decryption attempts. age rejects a passphrase that looks too slow to check, which depends on the current load."""
 _CHUNK = 256 << 10
@@ -57,19 +55,19 @@ def decrypt_file(source: Path, target: Path, key: str) -> None:
             raise KubefortError(
                 f"cannot decrypt {source}: {error}",
                 "the file is damaged, is from another cluster, or has a key that is newer than the restored backup; "
-                "use another copy, or restore a newer coordinator backup",
+                "use another copy, or restore a newer backup",
             ) from error
 
 
 def encrypt(content: bytes, secret: str) -> bytes:
-    """Encrypt `content` in memory. `secret` is a passphrase or an age public key (age1...)."""
+    """Encrypt `content` in memory. `secret` is a passphrase or age public keys (age1...) separated by spaces."""
     if not secret.startswith("age1"):
         return bytes(pyrage.passphrase.encrypt(content, secret))
     try:
-        recipient = pyrage.x25519.Recipient.from_str(secret)
+        recipients = [pyrage.x25519.Recipient.from_str(each) for each in secret.split()]
     except pyrage.RecipientError as error:
         raise InvalidInput(f"{secret} is not an age public key: {error}", "create one with `age-keygen`") from error
-    return bytes(pyrage.encrypt(content, [recipient]))
+    return bytes(pyrage.encrypt(content, recipients))
 
 
 def decrypt(content: bytes, secret: str) -> bytes:

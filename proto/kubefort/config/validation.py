@@ -196,6 +196,9 @@ def _snapshots(settings: EtcdSnapshots) -> Iterator[Problem]:
         yield Problem("etcdSnapshots.intervalHours", f"{settings.interval_hours} must be between 0 (disabled) and 720")
     if not 1 <= settings.retention <= 100:
         yield Problem("etcdSnapshots.retention", f"{settings.retention} must be between 1 and 100")
+    for index, key in enumerate(settings.recipients):
+        if not _is_age_recipient(key):  # the value is not shown, because it may be the private key
+            yield Problem(f"etcdSnapshots.recipients[{index}]", "must be a public key from `age-keygen` (age1...)")
     if (s3 := settings.s3) is None:
         return
     if not (is_name(s3.bucket) and 3 <= len(s3.bucket) <= 63):
@@ -204,6 +207,18 @@ def _snapshots(settings: EtcdSnapshots) -> Iterator[Problem]:
         yield Problem(
             "etcdSnapshots.s3.endpoint", "must be a URL such as https://s3.example:9000, without a path or password"
         )
+
+
+def _is_age_recipient(key: str) -> bool:
+    """Check the form and the Bech32 checksum (BIP 173). A key with a typo would make every snapshot fail."""
+    alphabet, checksum = "qpzry9x8gf2tvdw0s3jn54khce6mua7l", 1
+    if not re.fullmatch(f"age1[{alphabet}]{{58}}", key):
+        return False
+    for value in (3, 3, 3, 0, 1, 7, 5, *map(alphabet.index, key[4:])):  # starts with "age", expanded
+        top, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ value
+        for bit, term in enumerate((0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)):
+            checksum ^= term if top >> bit & 1 else 0
+    return checksum == 1
 
 
 def _reboot_schedule(schedule: RebootSchedule) -> Iterator[Problem]:

@@ -169,15 +169,15 @@ def _reboots(overview: Overview) -> Iterator[Problem]:
 def _backup(overview: Overview) -> Iterator[Problem]:
     """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
     backup, where = overview.backup, overview.address or "the coordinator's host"
-    command = f"kfctl coordinator backup FILE    # on {where}; keep FILE on another machine"
+    command = f"kfctl backup FILE    # on {where}; keep FILE on another machine"
     if backup is None:
         if overview.snapshots or _is_established(overview):
             why = "without the key in a backup, no etcd snapshot can be decrypted after the coordinator is lost"
-            yield Problem(Reason.BACKUP_MISSING, "no coordinator backup is recorded", why, command, severity="warning")
+            yield Problem(Reason.BACKUP_MISSING, "no backup is recorded", why, command, severity="warning")
     elif overview.cluster is not None and (backup.missing_keys or backup.changed):
         reasons = [f"it lacks {', '.join(backup.missing_keys)}"] if backup.missing_keys else []
         reasons += [f"changed since: {', '.join(backup.changed)}"] if backup.changed else []
-        what = f"the coordinator backup from {duration(overview.time - backup.created)} ago is out of date"
+        what = f"the backup from {duration(overview.time - backup.created)} ago is out of date"
         yield Problem(Reason.BACKUP_OUTDATED, what, "; ".join(reasons), command, severity="warning")
 
 
@@ -241,6 +241,6 @@ def _single_coordinator(overview: Overview) -> Iterator[Problem]:
         Reason.SINGLE_COORDINATOR,
         f"{planes} control-plane hosts depend on one coordinator at {overview.address}, and {age}",
         detail,
-        f"{replicate}\nkfctl coordinator backup FILE    # keep FILE on another machine",
+        f"{replicate}\nkfctl backup FILE    # keep FILE on another machine",
         severity="warning",
     )

@@ -211,7 +211,7 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
             return what, f"pending changes: {pending}" if pending else "", f"kfctl node unpause {name}"
         case Reason.HOST_DIVERGED:
             what, kept = "the host has diverged from the restored coordinator state", ", ".join(host.diverged)
-            why = f"the host changed after the coordinator backup was made, and keeps its own {kept}"
+            why = f"the host changed after the backup was made, and keeps its own {kept}"
             return what, why, f"kfctl coordinator force-sync {name}"
         case Reason.CONVERGING:
             why = pending or f"the agent has not reported generation {host.generation} yet"

@@ -168,6 +168,9 @@ class EtcdSnapshots(Document, frozen=True):
     """Number of snapshots of each series to [keep](../concepts/data-retention.md#snapshots)."""
     s3: S3 | None = None
     """S3-compatible store to which snapshots are also uploaded."""
+    recipients: tuple[str, ...] = ()
+    """Public keys from `age-keygen`. If there are any, every snapshot is a complete
+    [backup](../tasks/backups.md#schedule-backups), which each of their private keys can restore."""
 
 
 class RebootSchedule(Document, frozen=True):
@@ -326,7 +329,7 @@ class Cluster(Document, frozen=True):
     key_algorithm: Annotated[KeyAlgorithm, Setting(public=True, adopt=True)] = "ECDSA-P256"
     """Algorithm of all generated keys."""
     encryption_at_rest: Annotated[bool, Setting(public=True, hint=_UNREADABLE_SECRETS)] = False
-    """Whether Secrets are encrypted in etcd, with a key that is in the coordinator backup. The default is `false` if
+    """Whether Secrets are encrypted in etcd, with a key that is in the backup. The default is `false` if
     you set the API server's `encryption-provider-config` yourself."""
     cert_sans: Annotated[tuple[str, ...], Setting("operation", public=True, adopt=True)] = ()
     """Additional names and IP addresses for the API server certificates."""

@@ -23,11 +23,13 @@ class SnapshotArguments(Document, frozen=True):
         name: The snapshot name, or "" to derive it from the current time.
         file: A snapshot file on the coordinator host to import instead of saving a new snapshot.
         scheduled: The snapshot is one of the schedule's, so it expires the oldest of those.
+        after_change: The snapshot replaces a backup that is out of date, so it expires the oldest of those.
     """
 
     name: str = ""
     file: str = ""
     scheduled: bool = False
+    after_change: bool = False
 
 
 class VerifySnapshotArguments(Document, frozen=True):

@@ -37,7 +37,7 @@ class HostOverview(Document, frozen=True):
         pending_settings: Components whose settings differ from the cluster's because a rollout did not finish.
         refusal: Why an agent with this host's certificate is being rejected. `refused_hint` says how to fix it.
         contested: The evidence that two machines use this host's certificate. The host then has no status.
-        diverged: Spec fields that changed after the restored coordinator backup was made. The host keeps its values.
+        diverged: Spec fields that changed after the restored backup was made. The host keeps its values.
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
             Only control-plane hosts and the first few others are probed.
         reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
@@ -122,6 +122,7 @@ class SnapshotOverview(Document, frozen=True):
         revision: The etcd revision.
         keys: The number of etcd keys.
         uploaded: The snapshot was uploaded to S3.
+        backup: The file also has the coordinator's state and keys, so that `kfctl restore` accepts it.
     """
 
     name: str
@@ -132,10 +133,11 @@ class SnapshotOverview(Document, frozen=True):
     keys: int
     kubernetes_version: str
     uploaded: bool = False
+    backup: bool = False
 
 
 class BackupOverview(Document, frozen=True):
-    """The last coordinator backup. `created` is a Unix time.
+    """The last backup. `created` is a Unix time.
 
     missing_keys   files in the coordinator's directory that a restore needs and that the backup lacks
     changed        parts of the coordinator's state that changed after the backup, such as "hosts"

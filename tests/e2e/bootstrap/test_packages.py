@@ -127,7 +127,7 @@ def test_reset_and_purge_leave_only_etcd_data_and_its_keys(operator: Operator, b
     host.run("kfctl", "reset", host.name, "--yes", timeout=300)
     host.run("dpkg", "--purge", "kubefort", timeout=120)
     leftovers.delete_retained_etcd_data(host)
-    assert host.exists("/var/lib/kubefort/coordinator/retired-1/snapshots/kept.db.gz.age")
+    assert host.exists("/var/lib/kubefort/coordinator/retired-1/snapshots/kept.tar")
     host.run("rm", "-r", "/var/lib/kubefort/coordinator")
     host.run("rmdir", "/var/lib/kubefort")
     assert host.run("ctr", "-n=k8s.io", "tasks", "ls", "-q") == ""

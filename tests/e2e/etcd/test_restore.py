@@ -17,7 +17,7 @@ from tests.support.cluster.operator import Operator
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 SNAPSHOT = "before"
-SNAPSHOT_FILE = f"/var/lib/kubefort/snapshots/{SNAPSHOT}.db.gz.age"
+SNAPSHOT_FILE = f"/var/lib/kubefort/snapshots/{SNAPSHOT}.tar"
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +69,7 @@ def test_restore_refuses_healthy_etcd(operator: Operator) -> None:
 
 
 def test_import_after_a_key_rotation_is_described_by_its_file(operator: Operator) -> None:
-    saved, copy = listed(operator)[SNAPSHOT], f"/root/{SNAPSHOT}.db.gz.age"
+    saved, copy = listed(operator)[SNAPSHOT], f"/root/{SNAPSHOT}.tar"
     operator.first.run("cp", SNAPSHOT_FILE, copy)
     operator.first.run("kfctl", "etcd", "snapshot", "delete", SNAPSHOT, "--yes", timeout=300)
     operator.first.run("kfctl", "certs", "rotate-encryption-key", timeout=900)

@@ -109,13 +109,12 @@ def test_conversion_causes_no_downtime_and_keeps_the_etcd_members(operator: Oper
     checks.healthy(operator)
 
 
-def test_backup_and_snapshot_bring_back_a_lost_coordinator_and_a_lost_quorum(
+def test_a_backup_brings_back_a_lost_coordinator_and_a_lost_quorum(
     operator: Operator, lab: Lab, tmp_path: Path
 ) -> None:
     coordinator, survivor, third = operator.control_planes
     worker = operator.workers[0].name
     operator.kubectl("create", "secret", "generic", "saved", "--from-literal=word=kept")
-    operator.kfctl("etcd", "snapshot", "save", "last")
     backup = restores.back_up(coordinator, tmp_path)
     operator.kubectl("create", "secret", "generic", "too-late")
     pod = checks.echo_pods(operator)[worker]
@@ -125,7 +124,7 @@ def test_backup_and_snapshot_bring_back_a_lost_coordinator_and_a_lost_quorum(
     restores.restore_coordinator(operator, survivor, backup)
     operator.retry("the agents find the coordinator", lambda: restores.connected(survivor) == {"cp2", worker}, 300)
     operator.kfctl("coordinator", "confirm", "--yes")
-    operator.kfctl("etcd", "snapshot", "add", "/var/lib/kubefort/snapshots/last.db.gz.age")
+    operator.kfctl("etcd", "snapshot", "add", restores.BACKUP, "last")
     with operator.steps.step("kfctl etcd restore"):
         operator.kfctl("etcd", "restore", "last", "--yes", timeout=900)
     for lost in (coordinator, third):

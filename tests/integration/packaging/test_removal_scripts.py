@@ -36,7 +36,7 @@ def left_after(root: Path, names: set[str], argument: str) -> set[str]:
 
 @pytest.mark.parametrize("argument", ["purge", "remove", "upgrade", "0", "1"])  # dpkg's, then rpm's
 def test_removal_keeps_the_keys_and_data_of_a_running_cluster(tmp_path: Path, argument: str) -> None:
-    member = {f"{STATE}/{name}" for name in ("owned.json", "secrets/pki/ca.key", "snapshots/a.db.gz.age")}
+    member = {f"{STATE}/{name}" for name in ("owned.json", "secrets/pki/ca.key", "snapshots/a.tar")}
     names = FLEET | CLUSTER | RETIRED | ENROLLED | member | {"var/lib/etcd/member/snap/db"}
     assert left_after(tmp_path, names, argument) == names
 
@@ -45,10 +45,10 @@ def test_removal_keeps_the_keys_and_data_of_a_running_cluster(tmp_path: Path, ar
     "names",
     [
         FLEET,
-        FLEET | RETIRED | {f"{COORDINATOR}/retired-1/snapshots/a.db.gz.age"},
+        FLEET | RETIRED | {f"{COORDINATOR}/retired-1/snapshots/a.tar"},
         FLEET | RETIRED | {f"{COORDINATOR}/s3-credentials"},
         ENROLLED | {f"{STATE}/owned.json"},
-        {f"{STATE}/snapshots/a.db.gz.age"},
+        {f"{STATE}/snapshots/a.tar"},
         {f"{STATE}/secrets/encryption-config"},
     ],
     ids=["no cluster yet", "snapshots of an ended cluster", "snapshots in S3", "worker", "only snapshots", "only keys"],

@@ -203,7 +203,9 @@ class FakeKubernetes:
             self.on_evict()
         return self.budgets.get(name, "")
 
-    async def delete(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> bool:
+    async def delete(
+        self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False
+    ) -> bool:
         self.log.append(f"delete {name}")
         self.pods[:] = [pod for pod in self.pods if pod["metadata"]["name"] != name]
         return True

@@ -94,7 +94,7 @@ export function Snapshots({ snapshots, backup, more }) {
     ["Revision", (each) => number(each.revision), "number optional"],
     ["In S3", (each) => (each.uploaded ? "Yes" : "No")],
   ];
-  const aside = backup ? `coordinator backed up ${age(now() - backup.created)} ago` : "no coordinator backup";
+  const aside = backup ? `backed up ${age(now() - backup.created)} ago` : "no backup";
   return html`<${Panel} title="Snapshots" aside=${aside} more=${more}>
     <${Table} columns=${columns.slice(0, more ? 4 : undefined)} rows=${snapshots} rowKey=${(each) => each.name}
       empty=${html`No snapshots yet. To save one, run <code>kfctl etcd snapshot save</code>.`} />

@@ -66,7 +66,7 @@ UPLOAD = _add(
     "etcd_snapshot_uploaded_timestamp_seconds", "", "When the newest snapshot in S3 was saved, or 0. Absent without S3."
 )
 SNAPSHOT_INTERVAL = _add("etcd_snapshot_interval_seconds", "", "Interval of scheduled snapshots, or 0 if they are off.")
-BACKUP = _add("backup_timestamp_seconds", "", "When the last coordinator backup was made, or 0.")
+BACKUP = _add("backup_timestamp_seconds", "", "When the last backup was made, or 0.")
 
 HOST = _add("host_info", "host role kubernetes_version agent_version", "Always 1.")
 CONNECTED = _add("host_connected", "host", "1 if the agent is connected.")

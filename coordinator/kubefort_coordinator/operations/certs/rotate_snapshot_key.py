@@ -35,6 +35,6 @@ OPERATION_TYPE = OperationType(
     hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (CreateSnapshotKey(),),
     warnings=lambda arguments, coordinator: (
-        "no existing backup can decrypt future snapshots; run `kfctl coordinator backup FILE` right afterwards",
+        "no existing backup can decrypt future snapshots; run `kfctl backup FILE` right afterwards",
     ),
 )

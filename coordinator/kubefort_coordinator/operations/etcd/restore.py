@@ -344,7 +344,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
         *((StartNodes(hosts=others),) if others else ()),
         ApplyCoreComponents(),
         RegisterNodes(hosts=arguments.hosts),
-        *(_after_snapshot(coordinator) if arguments.snapshot else ()),
+        *(after_snapshot(coordinator) if arguments.snapshot else ()),
         *((CopySnapshots(),) if arguments.discard else ()),
     )
     return (
@@ -354,7 +354,7 @@ def phases(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[Phase
     )
 
 
-def _after_snapshot(coordinator: Coordinator) -> tuple[Phase, ...]:
+def after_snapshot(coordinator: Coordinator) -> tuple[Phase, ...]:
     """Return the phases that repeat what may have happened after the snapshot: a restore must not undo a rotation."""
     record = coordinator.records.require_cluster()
     rotated = {*record.key_versions, *(record.rotation.keys if record.rotation else ())}
@@ -386,10 +386,11 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
         )
     coordinator.hosts.require_unpaused(*_control_planes(arguments, coordinator))
     if arguments.snapshot:  # only the host knows whether it has data of its own; see TryRestore
-        _check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+        check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
 
 
-def _check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
+def check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
+    """Raise Refused unless the snapshot is at hand and verified, and the coordinator has the keys of its Secrets."""
     if not snapshots.path(coordinator, snapshot).exists():
         raise Refused(
             f"the file of snapshot {snapshot.name} is not on the coordinator's host", snapshots.how_to_recover(snapshot)
@@ -409,7 +410,7 @@ def _check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
         raise Refused(
             f"cannot restore {snapshot.name}: its Secrets need the encryption key {format_names(missing)}, and this "
             f"coordinator has {format_names(sorted(known)) if known else 'none'}",
-            "restore the newest coordinator backup of the snapshot's cluster, or choose another snapshot",
+            "restore the newest backup of the snapshot's cluster, or choose another snapshot",
         )
 
 
@@ -448,7 +449,8 @@ def _changes_since(snapshot: SnapshotRecord, coordinator: Coordinator) -> Iterat
         yield "add-ons return to their state in the snapshot; run `kfctl apply -f cluster.yaml` afterwards"
 
 
-def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
+def new_token(coordinator: Coordinator) -> None:
+    """Name the etcd cluster that a restore is about to start."""
     token = next_name("restored", (coordinator.records.require_cluster().etcd_token,), coordinator.clock())
     coordinator.publisher.update_cluster(etcd_token=token)
 
@@ -470,7 +472,7 @@ OPERATION_TYPE = OperationType(
     precheck=check_liveness,
     resolve=resolve,
     check=check,
-    begin=begin,
+    begin=lambda _, coordinator: new_token(coordinator),
     rechecks=(TryRestore.name, RequireLostQuorum.name, LeaveEtcd.name),
     ended=ended,
     warnings=warnings,

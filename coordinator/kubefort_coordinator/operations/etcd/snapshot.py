@@ -37,6 +37,7 @@ def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
 
 def _phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     series = retention.SCHEDULED if arguments.scheduled else retention.MANUAL
+    series = retention.AFTER_CHANGE if arguments.after_change else series
     first = (
         ImportSnapshot(snapshot=arguments.name, file=arguments.file)
         if arguments.file

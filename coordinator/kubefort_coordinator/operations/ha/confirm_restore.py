@@ -36,13 +36,17 @@ class ConfirmRestore(Phase):
         return DONE
 
 
+def operators_with_access(coordinator: Coordinator) -> str:
+    """Return the names and roles of the operators that have a valid key, admins first."""
+    operators = [each for each in coordinator.records.operators() if each.key_hashes]
+    return ", ".join(f"{each.name} ({role})" for role in reversed(ROLES) for each in operators if each.role == role)
+
+
 def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """List what the backup has brought back, although an operator may have revoked or removed it since."""
     records, found = coordinator.records, []
-    operators = [each for each in records.operators() if each.key_hashes]
-    names = [f"{each.name} ({role})" for role in reversed(ROLES) for each in operators if each.role == role]
     found.append(
-        f"these operators have access: {', '.join(names)}; "
+        f"these operators have access: {operators_with_access(coordinator)}; "
         "if you revoked one after the backup, first run `kfctl operator revoke NAME`"
     )
     hosts = sorted((host for host in records.hosts() if host.key_hashes), key=lambda host: host.role != CONTROL_PLANE)

@@ -50,7 +50,7 @@ def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
         if own not in [host.address for host in planes]:
             raise Refused(
                 f"the coordinator at {own} does not run on a control-plane host",
-                "move it to one with `kfctl coordinator backup` and `kfctl coordinator restore`",
+                "move it to one with `kfctl backup` and `kfctl coordinator restore`",
             )
 
 

@@ -340,7 +340,8 @@ def preempts(arguments: ResetArguments, running: OperationRecord) -> bool:
 
 def skips_queue(own: OperationRecord, ahead: OperationRecord) -> bool:
     """Return whether the reset starts at once. It waits for a restore, which would bring back the deleted Node."""
-    return _is_immediate(msgspec.convert(own.arguments, ResetArguments)) and ahead.state.kind != "etcd-restore"
+    is_restore = ahead.state.kind in ("etcd-restore", "restore")
+    return _is_immediate(msgspec.convert(own.arguments, ResetArguments)) and not is_restore
 
 
 def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, ...]:

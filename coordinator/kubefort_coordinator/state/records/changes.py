@@ -62,6 +62,7 @@ class ClusterChanges(TypedDict, total=False):
     overrides: dict[str, str]
     service_keys: ServiceKeys
     unconfirmed: bool
+    reverted_term: int
 
 
 class HostChanges(TypedDict, total=False):

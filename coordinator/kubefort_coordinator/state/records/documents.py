@@ -25,7 +25,7 @@ from kubefort.model.spec import (
 )
 from kubefort.model.status import Facts, NodeStatus
 
-SNAPSHOT_SUFFIX = ".db.gz.age"
+SNAPSHOT_SUFFIX = ".tar"
 
 
 class Settings(Document, frozen=True):
@@ -220,6 +220,7 @@ class ClusterRecord(Document, frozen=True):
         health_baseline: What the gates of planned maintenance compare with; see kubefort_coordinator.rollout.gate.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
+        reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
     """
 
     cluster: Cluster
@@ -249,6 +250,7 @@ class ClusterRecord(Document, frozen=True):
     overrides: dict[str, str] = {}
     service_keys: ServiceKeys = ServiceKeys()
     unconfirmed: bool = False
+    reverted_term: int = 0
     other_vips: tuple[VirtualIP, ...] = ()
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -45,7 +46,8 @@ async def test_changes_and_credentials_are_audited_without_secrets(
     async with world.hosts[0].stub() as fleet:
         await fleet.SignCertificate(fleet_pb2.SignCertificateRequest(name="apiserver", csr=csr))
         await fleet.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.key"))
-    write_backup(world.coordinator.directory, tmp_path / "backup.age", encryption.public_key(encryption.new_key()))
+    recipient = encryption.public_key(encryption.new_key())
+    await asyncio.to_thread(write_backup, world.coordinator.directory, tmp_path / "backup.age", recipient)
     await world.stop()
     await world.start()
     entries = await audit(world)

@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 from kubefort.model.operation import ForceSyncArguments, ResetArguments
+from kubefort_coordinator.daemon.backup import write as write_backup
 from kubefort_coordinator.desired import route_feed
-from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.main import restore_backup
 from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.restores import confirm

@@ -15,11 +15,12 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import OperationState, ResetArguments
 from kubefort.system import etcdutl, files
 from kubefort_coordinator.api.control import Control
-from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.cluster import backup_file, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
+from kubefort_coordinator.daemon.backup import write as write_backup
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.main import restore_backup
 from kubefort_coordinator.operations.lifecycle.reset import ResetHost
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state import retention
@@ -71,7 +72,7 @@ async def test_named_and_added_snapshots_do_not_expire(running: Running, coordin
     automatic = [await save(running) for _ in range(3)]
     kept = {each.artifact for each in (named, added, *automatic[1:])}
     assert {each.artifact for each in coordinator.records.snapshots()} == kept
-    assert {file.name for file in snapshots.directory(coordinator).glob("*.age")} == {each.name for each in kept}
+    assert {file.name for file in snapshots.directory(coordinator).glob("*.tar")} == {each.name for each in kept}
     assert {*coordinator.publisher.spec("cp-2").snapshots} == kept
     with pytest.raises(InvalidInput):
         snapshots.check_name("etcd-20200101T000000Z", coordinator)
@@ -104,9 +105,7 @@ async def test_the_number_of_named_snapshots_is_limited(
 async def test_an_import_keeps_its_name_and_neither_expires_nor_expires_others(
     coordinator: Coordinator, tmp_path: Path, name: str
 ) -> None:
-    file = shutil.copy(
-        snapshots.path(coordinator, await snapshots.create(coordinator, "a")), tmp_path / f"{name}.db.gz.age"
-    )
+    file = shutil.copy(snapshots.path(coordinator, await snapshots.create(coordinator, "a")), tmp_path / f"{name}.tar")
     await snapshots.delete(coordinator, "a")
     added = await snapshots.add(coordinator, Path(file))
     scheduled = [await snapshots.create(coordinator, series=retention.SCHEDULED) for _ in range(3)]
@@ -205,7 +204,7 @@ async def test_the_snapshots_of_an_ended_cluster_are_kept_with_their_key(
     record, retired = await save(running, "a"), coordinator.directory / "retired-1"
     coordinator.pki.retire_cluster()
     key = (retired / "snapshots.key").read_text()
-    encryption.decrypt_file(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
+    backup_file.decrypt_snapshot(retired / "snapshots" / record.artifact.name, tmp_path / "plain", key)
     assert files.sha256(tmp_path / "plain") == record.data_sha256
 
 
@@ -237,7 +236,7 @@ async def test_a_missing_snapshot_key_is_created_unless_snapshots_need_it(
 
 def asks_for_backup(coordinator: Coordinator) -> bool:
     overview = Control(coordinator, Runner(coordinator, OPERATION_TYPES, interruption)).overview()
-    return any(each.command.startswith("kfctl coordinator backup") for each in findings(overview))
+    return any(each.command.startswith("kfctl backup") for each in findings(overview))
 
 
 CHANGES: dict[str, Callable[[Coordinator], object]] = {

@@ -11,29 +11,22 @@ from kubefort.model.cluster import S3, EtcdSnapshots
 from kubefort.model.etcd_operation import FetchSnapshotArguments, SnapshotArguments
 from kubefort.model.operation import ConfigureArguments, OperationState
 from kubefort_coordinator.cluster import snapshots, snapshots_s3
-from minio import Minio
-from moto.moto_server.threaded_moto_server import ThreadedMotoServer
 
 from tests.support.coordinator.running import Running
-
-KEYS = "[default]\naws_access_key_id = kubefort\naws_secret_access_key = very-secret\n"
+from tests.support.servers import s3
 
 
 @pytest.fixture(scope="module")
 def store() -> Iterator[S3]:
-    server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
-    server.start()
-    address = f"127.0.0.1:{server.get_host_and_port()[1]}"
-    Minio(address, "kubefort", "very-secret", secure=False).make_bucket("backups")
-    yield S3("backups", f"http://{address}", prefix="prod/")
-    server.stop()
+    with s3.serving() as settings:
+        yield settings
 
 
 async def do(running: Running, kind: str, arguments: object) -> OperationState:
     return await running.end((await running.start(kind, arguments)).id)
 
 
-async def use(running: Running, store: S3, keys: str = KEYS) -> None:
+async def use(running: Running, store: S3, keys: str = s3.CREDENTIALS) -> None:
     (running.world.coordinator.directory / "s3-credentials").write_text(keys)
     change = ConfigureArguments(fields={"etcd_snapshots": EtcdSnapshots(retention=2, s3=store)})
     assert (await do(running, "configure", change)).status == "succeeded"
@@ -93,7 +86,7 @@ async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: 
 async def test_an_object_in_the_store_is_not_overwritten(running: Running, store: S3, tmp_path: Path) -> None:
     await running.bootstrap()
     await use(running, store)
-    coordinator, earlier = running.world.coordinator, tmp_path / "a.db.gz.age"
+    coordinator, earlier = running.world.coordinator, tmp_path / "a.tar"
     earlier.write_bytes(b"an earlier snapshot")
     await snapshots_s3.bucket(coordinator).put(earlier)
     warning = await save(running, "a")
@@ -120,7 +113,7 @@ async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S
     assert (await do(running, "etcd-snapshot-delete", {"name": "a"})).status == "succeeded"
     (left,) = coordinator.records.snapshots()
     assert [*await snapshots_s3.stored(coordinator)] == ["b"]
-    assert [*snapshots.directory(coordinator).glob("*.age")] == [snapshots.path(coordinator, left)]
+    assert [*snapshots.directory(coordinator).glob("*.tar")] == [snapshots.path(coordinator, left)]
     assert {coordinator.publisher.spec(host.name).snapshots for host in coordinator.hosts.control_planes()} == {
         (left.artifact,)
     }
@@ -130,7 +123,7 @@ async def test_foreign_object_in_the_store_is_rejected(running: Running, store: 
     await running.bootstrap()
     await use(running, store)
     await save(running, "a")
-    forged = tmp_path / "forged.db.gz.age"
+    forged = tmp_path / "forged.tar"
     forged.write_bytes(b"etcd" * 256)
     await snapshots_s3.bucket(running.world.coordinator).put(forged)
     state = await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("forged"))

@@ -17,7 +17,8 @@ from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon.backup import take_over
-from kubefort_coordinator.main import restore_backup, write_backup
+from kubefort_coordinator.daemon.backup import write as write_backup
+from kubefort_coordinator.main import restore_backup
 from kubefort_coordinator.state.records import OperatorRecord
 from kubefort_coordinator.util import encryption
 

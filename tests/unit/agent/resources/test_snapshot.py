@@ -15,7 +15,7 @@ from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.resources import Snapshot
 
 CONTENT = b"encrypted"
-SNAPSHOT = Snapshot(Artifact("snapshot", "etcd-1.db.gz.age", hashlib.sha256(CONTENT).hexdigest(), len(CONTENT)))
+SNAPSHOT = Snapshot(Artifact("snapshot", "etcd-1.tar", hashlib.sha256(CONTENT).hexdigest(), len(CONTENT)))
 
 
 class Coordinator(CoordinatorSource):
@@ -36,7 +36,7 @@ def coordinator(host: Host, tmp_path: Path) -> Coordinator:
 
 
 async def test_snapshot_is_fetched_again_only_if_corrupt(host: Host, coordinator: Coordinator) -> None:
-    assert await SNAPSHOT.diff(host) == ("/var/lib/kubefort/snapshots/etcd-1.db.gz.age: is missing",)
+    assert await SNAPSHOT.diff(host) == ("/var/lib/kubefort/snapshots/etcd-1.tar: is missing",)
     undo = await SNAPSHOT.undo(host)
     await SNAPSHOT.apply(host)
     assert await SNAPSHOT.diff(host) == ()

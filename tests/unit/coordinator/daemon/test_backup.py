@@ -14,9 +14,10 @@ from kubefort.model.operation import OperationState
 from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
 from kubefort.model.status import Facts
 from kubefort.system import files
+from kubefort_coordinator.cluster import backup_file
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
-from kubefort_coordinator.main import restore_backup, setup, write_backup
+from kubefort_coordinator.main import restore_backup, setup
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
 from kubefort_coordinator.state.records.addons import AddonRecord
@@ -51,7 +52,7 @@ def original(tmp_path: Path) -> Coordinator:
 @pytest.fixture
 def restored(original: Coordinator, tmp_path: Path) -> Coordinator:
     """Return a coordinator that was restored from a backup on another host."""
-    write_backup(original.directory, tmp_path / "file", PUBLIC)
+    backup.write(original.directory, tmp_path / "file", PUBLIC)
     assert restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2") == original.pki.ca_cert_hash
     return Coordinator(tmp_path / "next")
 
@@ -93,7 +94,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
     try:
         for round_ in range(5):
             directory = original.directory.with_name(f"copy{round_}")
-            backup.restore(backup._archive(backup._contents(original.directory)), directory, "192.0.2.2")
+            backup.restore(backup_file.contents(original.directory), directory, "192.0.2.2")
             copy = Coordinator(directory)
             found.append(len({each.key_hashes for each in copy.records.operators()}))
             copy.close()
@@ -123,7 +124,7 @@ def test_a_backup_taken_before_the_first_snapshot_has_the_snapshot_key(
 def test_an_interrupted_restore_leaves_no_state_that_could_start_unfenced(
     original: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_backup(original.directory, tmp_path / "file", PUBLIC)
+    backup.write(original.directory, tmp_path / "file", PUBLIC)
     monkeypatch.setattr(backup, "_supersede", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
@@ -160,15 +161,15 @@ def test_after_a_rotation_old_snapshots_stay_readable_and_the_old_key_reads_no_n
 
 def test_a_backup_replaces_only_another_backup(original: Coordinator, tmp_path: Path) -> None:
     for _ in range(2):
-        write_backup(original.directory, tmp_path / "file", PUBLIC)
+        backup.write(original.directory, tmp_path / "file", PUBLIC)
     (tmp_path / "identity").write_text(KEY)
     with pytest.raises(Refused):
-        write_backup(original.directory, tmp_path / "identity", PUBLIC)
+        backup.write(original.directory, tmp_path / "identity", PUBLIC)
     assert (tmp_path / "identity").read_text() == KEY
 
 
 def test_a_restore_keeps_a_different_key_that_it_finds(original: Coordinator, tmp_path: Path) -> None:
-    write_backup(original.directory, tmp_path / "file", PUBLIC)
+    backup.write(original.directory, tmp_path / "file", PUBLIC)
     files.write(tmp_path / "next/pki/cluster/ca.key", "newer")
     restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     assert (tmp_path / "next/pki/cluster/ca.key.replaced").read_text() == "newer"
@@ -244,7 +245,7 @@ def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration
     records = Coordinator(migrated).records
     assert (records.require_cluster().term > 0, records.is_unconfirmed()) == (True, True)
     assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
-    assert b"the new format" in (migrated / backup.MIGRATED).read_bytes()
+    assert b"the new format" in (migrated / backup_file.MIGRATED).read_bytes()
 
 
 @pytest.mark.parametrize(("id", "state"), [(7, "installed"), (8, "returning from a later self-upgrade")])

@@ -118,7 +118,7 @@ async def test_operations_snapshots_and_backup(coordinator: Coordinator) -> None
     ):
         coordinator.records.put_operation(OperationRecord(state, {}, ("w-0001",)))
     for name in ("s100", "s200"):  # the file of s300 is gone
-        files.write(coordinator.directory / f"snapshots/{name}.db.gz.age", "")
+        files.write(coordinator.directory / f"snapshots/{name}.tar", "")
     for created, verified in ((100, 101), (200, 0), (300, 301)):
         coordinator.records.put_snapshot(
             SnapshotRecord(f"s{created}", created, verified, 1, 1, 1, "", sha256="", data_size=1, data_sha256="")

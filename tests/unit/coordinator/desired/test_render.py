@@ -185,7 +185,7 @@ HOST_VALUES: dict[str, Any] = {
     "leaving": True,
     "renew_before": 1.0,
     "restarts": {"etcd": "2026-01-31T12:00:00Z"},
-    "snapshots": (Artifact("snapshot", "a.db.gz.age", "0" * 64, 1),),
+    "snapshots": (Artifact("snapshot", "a.tar", "0" * 64, 1),),
     "version": "v1.35.0",
     "attempt": Attempt("upgrade"),
     "smoke_test": SmokeTestSpec("1", ()),
@@ -241,6 +241,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "overrides": {"kubelet": "v1.36.3"},
     "service_keys": ServiceKeys(2),
     "unconfirmed": True,
+    "reverted_term": 7,
 }
 
 

@@ -40,7 +40,7 @@ def test_coordinator_refuses_a_newer_store_without_changing_it(tmp_path: Path) -
 
 
 def test_backup_with_a_newer_store_is_refused_before_any_file_is_restored(tmp_path: Path) -> None:
-    archive = backup._archive({DATABASE.name: newer_store(tmp_path).read_bytes(), "pki/ca.key": b"key"})
+    archive = {DATABASE.name: newer_store(tmp_path).read_bytes(), "pki/ca.key": b"key"}
     with pytest.raises(Refused, match="999"):
         backup.restore(archive, tmp_path / "restored", "192.0.2.2")
     assert list((tmp_path / "restored").iterdir()) == []

@@ -1,4 +1,4 @@
-"""`kfctl coordinator` passes the secret to kubefort-coordinator only on standard input."""
+"""`kfctl backup` and `kfctl coordinator restore` pass the secret to kubefort-coordinator only on standard input."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.kfctl.cli import fake_binary
 
 
 def run_command(tmp_path: Path, *words: str, input: str = "") -> Result:
-    return CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), "coordinator", *words], input=input)
+    return CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), *words], input=input)
 
 
 @pytest.fixture
@@ -36,8 +36,10 @@ def test_backup_prompts_to_confirm_the_passphrase(stdin_file: Path, tmp_path: Pa
 def test_backup_does_not_prompt_with_recipient_or_environment_passphrase(
     stdin_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert run_command(tmp_path, "backup", "file", "--recipient", "age1xyz").exit_code == 0
-    assert stdin_file.read_text() == "age1xyz\n"
+    assert run_command(tmp_path, "backup", "file", "--recipient", "age1xyz", "--recipient", "age1abc").exit_code == 0
+    assert stdin_file.read_text() == "age1xyz age1abc\n"
+    private = run_command(tmp_path, "backup", "file", "--recipient", "AGE-SECRET-KEY-1ABC")
+    assert (private.exit_code != 0, "1ABC" in private.output) == (True, False), "it must not become a passphrase"
     monkeypatch.setenv("KUBEFORT_PASSPHRASE", "quiet")
     assert run_command(tmp_path, "backup", "file").exit_code == 0
     assert stdin_file.read_text() == "quiet\n"
@@ -57,7 +59,7 @@ def test_restore_starts_the_coordinator_and_creates_credentials(
     monkeypatch.setattr(coordinator_setup, "coordinator", coordinator)
     monkeypatch.setattr(this_host, "check_address", check)
     (tmp_path / "key").write_text("# public key: age1\nAGE-SECRET-KEY-1ABC\n")
-    words = ("restore", "file", "--identity", str(tmp_path / "key"), "--advertise-address", "10.0.0.2")
+    words = ("coordinator", "restore", "file", "--identity", str(tmp_path / "key"), "--advertise-address", "10.0.0.2")
     assert run_command(tmp_path, *words, "--dry-run").exit_code == 0
     assert started == []
     result = run_command(tmp_path, *words)

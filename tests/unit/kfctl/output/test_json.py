@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
-from kfctl.actions import adopt
+from kfctl.actions import adopt, restore
 from kfctl.actions.adopt_config import KubeadmState
 from kfctl.cli import exit_codes
 from kfctl.local import this_host
@@ -24,6 +24,7 @@ from kubefort.pki import identity
 from kubefort.system import paths
 
 from tests.support import signing
+from tests.support.kfctl import restores
 from tests.support.kfctl.cli import COMMANDS as ALL
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
@@ -106,8 +107,9 @@ COMMANDS = {
     "etcd snapshot verify": "before",
     "etcd snapshot delete": "before --yes",
     "etcd restore": "before --yes",
-    "coordinator backup": "coordinator.age --dry-run",
-    "coordinator restore": "coordinator.age --dry-run",
+    "backup": "backup.tar --dry-run",
+    "restore": "backup.tar --dry-run",
+    "coordinator restore": "backup.tar --dry-run",
     "coordinator confirm": "--yes",
     "coordinator force-sync": "cp1 --yes",
     "coordinator store": "etcd",
@@ -169,6 +171,9 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         return kubeadms()
 
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(restore, "_prepare", lambda *_, **__: restores.plan("backup.tar"))
+    for name in ("RUN", "INCOMING", "DATABASE", "REPLICA"):
+        monkeypatch.setattr(paths, name, tmp_path / name)
     monkeypatch.setattr(adopt, "_read_cluster", read_cluster)
     monkeypatch.setattr(this_host, "require_root", lambda _: None)
     Path("signed.crt").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----")

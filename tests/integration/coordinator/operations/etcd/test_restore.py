@@ -228,7 +228,7 @@ def waits_in(running: Running, id: str, phase: str) -> bool:
 
 
 @pytest.mark.usefixtures("impatient")
-@pytest.mark.parametrize("file_name", ["good.db.gz.age", "renamed"])
+@pytest.mark.parametrize("file_name", ["good.tar", "renamed"])
 async def test_a_snapshot_whose_file_is_gone_is_restored_after_its_import(
     running: Running, tmp_path: Path, file_name: str
 ) -> None:

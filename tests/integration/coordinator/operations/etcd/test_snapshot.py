@@ -10,11 +10,10 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments, VerifySnapshotArguments
 from kubefort_coordinator.clients.etcd import snapshot_contents
-from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.cluster import backup_file, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.state.records import ClusterRecord
-from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import CONTROL_PLANES, Running
@@ -61,7 +60,7 @@ async def test_snapshot_of_a_real_member_is_verified_and_encrypted(real: Coordin
 
 async def test_a_plain_file_is_recognised_by_its_digest(real: Coordinator, tmp_path: Path) -> None:
     own = await snapshots.create(real, "a")
-    encryption.decrypt_file(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
+    backup_file.decrypt_snapshot(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
     snapshots.path(real, own).unlink()
     added = await snapshots.add(real, tmp_path / "plain.db")
     assert (added.name, added.created, snapshots.usable(real)) == ("a", own.created, [added])
@@ -80,7 +79,7 @@ async def test_an_import_is_described_by_the_latest_values_in_the_file(real: Coo
         await etcd.put(config, b"\nkubernetesVersion: v1.32.1\n")
         await etcd.put("/registry/configmaps/default/a", b"k8s:enc:secretbox:v1:forged:\nkubernetesVersion: v1.9.0\n")
     own = await snapshots.create(real, "a")
-    encryption.decrypt_file(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
+    backup_file.decrypt_snapshot(snapshots.path(real, own), tmp_path / "plain.db", real.pki.snapshot_key)
     await snapshots.delete(real, "a")
     added = await snapshots.add(real, tmp_path / "plain.db")
     assert (added.kubernetes_version, added.encryption_keys) == ("v1.32.1", ("secretbox:key2",))

@@ -1,0 +1,56 @@
+"""Save a backup, and get the secret that encrypts or decrypts one."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+from kubefort.errors import InvalidInput
+
+from kfctl.cli.options import Output
+from kfctl.local import coordinator_setup, this_host
+from kfctl.output.formatting import print_result
+
+TIMEOUT_S = 7200.0
+"""For a command that copies, encrypts and test-restores a snapshot, which can have several GiB."""
+
+
+async def save(file: Path, recipients: tuple[str, ...], dry_run: bool, output: Output) -> None:
+    """Write a backup with the coordinator of this host."""
+    if dry_run:
+        print_result(output, f"would save an etcd snapshot and the coordinator to {file}", "dry-run", file=str(file))
+        return
+    this_host.require_root("backup")
+    if wrong := [each for each in recipients if not each.startswith("age1")]:
+        found = "a private key" if wrong[0].startswith("AGE-SECRET-KEY-") else f'"{wrong[0]}"'
+        raise InvalidInput(f"--recipient is {found}, expected an age public key (age1...)", "run `age-keygen -y FILE`")
+    secret = " ".join(recipients) or _passphrase(new=True)
+    warning = await coordinator_setup.call(
+        "cannot back up the cluster", "backup", str(file.absolute()), stdin=f"{secret}\n", timeout=TIMEOUT_S
+    )
+    if warning.strip():
+        click.echo(f"Warning: {warning.strip()}.", err=True)
+    print_result(output, f"Saved the backup to {file}. Keep it on another machine.", "saved", file=str(file))
+
+
+def secret_to_decrypt(identity: Path | None) -> str:
+    """Return the private key in the file `identity`, or else the passphrase."""
+    return _key(identity) if identity is not None else _passphrase(new=False)
+
+
+def _passphrase(*, new: bool) -> str:
+    known = os.environ.get("KUBEFORT_PASSPHRASE")
+    return known or str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True))
+
+
+def _key(file: Path) -> str:
+    """Return the private key from an `age-keygen` file, skipping its comments."""
+    try:
+        lines = file.read_text().splitlines()
+    except OSError as error:
+        raise InvalidInput(f"cannot read {file}: {error.strerror}", "pass the file that `age-keygen` wrote") from error
+    key = next((line for line in lines if line.startswith("AGE-SECRET-KEY-")), "")
+    if not key:
+        raise InvalidInput(f"{file} has no AGE-SECRET-KEY- line", "pass the file that `age-keygen` wrote")
+    return key

@@ -1,0 +1,64 @@
+"""What `kfctl restore` asks of `kubefort-coordinator prepare-restore`, what it gets back, and the operation."""
+
+from __future__ import annotations
+
+from kubefort.model.document import Document
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Facts
+
+PLAN = "restore.json"
+"""The name of the RestorePlan in the directory of the restored coordinator."""
+
+
+class RestoreRequest(Document, frozen=True):
+    """Restore a cluster on the host with these `facts`.
+
+    Attributes:
+        source: The absolute path of a backup, or s3://BUCKET/PREFIX in the store at `s3_endpoint`.
+        networks: The CIDRs that the host reaches without a gateway.
+        bundles: Absolute paths.
+        vip, endpoint, service_addresses: New values. An empty one keeps the value in the backup.
+    """
+
+    source: str
+    facts: Facts
+    networks: tuple[str, ...] = ()
+    bundles: tuple[str, ...] = ()
+    vip: str = ""
+    endpoint: str = ""
+    service_addresses: tuple[str, ...] = ()
+    ignored_checks: tuple[str, ...] = ()
+    s3_endpoint: str = ""
+
+
+class RestorePlan(Document, frozen=True):
+    """A restore that is prepared, or that lacks the bundles of the versions `missing_bundles`.
+
+    Attributes:
+        lost: The addresses of the former control-plane hosts and of the former coordinator.
+        workers: The workers that stay in the cluster.
+        consequences: What the operator must know before confirming.
+        spec: The host's first spec, for its preflight checks. It has the settings after the restore.
+        trusted_keys: See Cluster. Hosts do not get this setting.
+        operation, steps: The ID of the journalled operation, and the titles of its phases.
+        finished: Whether `kfctl restore` has nothing left to do.
+    """
+
+    request: RestoreRequest
+    lost: tuple[str, ...]
+    workers: tuple[str, ...]
+    consequences: tuple[str, ...]
+    spec: NodeSpec
+    trusted_keys: tuple[str, ...] = ()
+    missing_bundles: tuple[str, ...] = ()
+    operation: str = ""
+    steps: tuple[str, ...] = ()
+    finished: bool = False
+
+
+class RestoreClusterArguments(Document, frozen=True):
+    """Start the control plane on `host` from `snapshot` ("" for an external etcd), and delete the nodes `lost`."""
+
+    host: str
+    snapshot: str = ""
+    lost: tuple[str, ...] = ()

@@ -1,0 +1,16 @@
+"""Build what `kubefort-coordinator prepare-restore` returns."""
+
+from __future__ import annotations
+
+from kubefort.model.cluster import Cluster
+from kubefort.model.restore import RestorePlan, RestoreRequest
+from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.status import Facts
+
+
+def plan(source: str) -> RestorePlan:
+    """Return the plan to restore a cluster on new1, whose lost control plane was at a loopback address."""
+    request = RestoreRequest(source, Facts("new1", "m", "192.0.2.9"))
+    spec = NodeSpec(1, Cluster("v1.36.2"), Node("new1", "192.0.2.9", "control-plane"), "enrolled")
+    notes = ("all changes made after noon will be lost",)
+    return RestorePlan(request, ("127.0.0.1",), ("w1",), notes, spec, operation="restore-2", steps=("Restore etcd",))

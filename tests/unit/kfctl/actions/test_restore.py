@@ -1,0 +1,102 @@
+"""`kfctl restore` checks before it changes anything, asks once, and continues after an interruption."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+from kfctl.actions import bundles, restore
+from kfctl.local import this_host
+from kfctl.main import cli
+from kubefort.model import document
+from kubefort.model.restore import RestorePlan
+from kubefort.system import files, paths
+from msgspec.structs import replace
+
+from tests.support.kfctl import restores
+from tests.support.kfctl.cli import fake_binary
+
+SOURCE = "/backups/backup.tar"
+
+
+@pytest.fixture(autouse=True)
+def started(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[RestorePlan]:
+    """Fake a new host, and return the plans for which the coordinator was started."""
+    plans: list[RestorePlan] = []
+
+    async def finish(plan: RestorePlan, *_: object) -> None:
+        plans.append(plan)
+
+    async def address() -> str:
+        return "192.0.2.9"
+
+    for name in ("RUN", "INCOMING", "COORDINATOR", "IDENTITY", "STATE"):
+        monkeypatch.setattr(paths, name, tmp_path if name == "STATE" else tmp_path / name)
+    for name in ("DATABASE", "REPLICA"):
+        monkeypatch.setattr(paths, name, paths.COORDINATOR / name)
+    files.write(tmp_path / "plan", document.encode(restores.plan(SOURCE)))
+    fake_binary(binaries, "kubefort-coordinator", f'mkdir -p "$2"; touch "$2/DATABASE"; cat {tmp_path}/plan')
+    fake_binary(binaries, "kubefort-agent", "echo []")
+    monkeypatch.setenv("KUBEFORT_PASSPHRASE", "secret")
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(this_host, "advertise_address", address)
+    monkeypatch.setattr(this_host, "hostname", lambda: "new1")
+    monkeypatch.setattr(restore, "PORTS", ())
+    monkeypatch.setattr(restore, "_finish", finish)
+    return plans
+
+
+def run(*words: str, source: str = SOURCE, input: str = "") -> Result:
+    return CliRunner().invoke(cli, ["restore", source, *words], input=input)
+
+
+def is_untouched() -> bool:
+    return not paths.COORDINATOR.exists() and not paths.INCOMING.exists()
+
+
+def test_a_dry_run_and_a_no_say_what_is_lost_and_leave_nothing(started: list[RestorePlan]) -> None:
+    for result, code in ((run("--dry-run"), 0), (run(input="n\n"), 1)):
+        assert (result.exit_code, "after noon" in result.output) == (code, True), result.output
+        assert (is_untouched(), started) == (True, [])
+
+
+def test_a_second_run_continues_without_the_backup_or_a_question(started: list[RestorePlan], binaries: Path) -> None:
+    assert run(input="y\n").output.count("[y/N]") == 1
+    fake_binary(binaries, "kubefort-coordinator", "exit 1")
+    assert run().exit_code == 0
+    assert started == [restores.plan(SOURCE)] * 2
+    assert (run(source="/other").exit_code, run("--vip=192.0.2.7").exit_code, len(started)) == (1, 1, 2)
+
+
+def test_a_host_with_a_coordinator_is_refused(started: list[RestorePlan]) -> None:
+    files.write(paths.DATABASE, "state")
+    assert (run("--yes").exit_code, paths.DATABASE.read_text(), started) == (1, "state", [])
+
+
+def test_keys_without_state_are_set_aside(tmp_path: Path) -> None:
+    files.write(paths.COORDINATOR / "ca.key", "key")
+    assert run("--yes").exit_code == 0
+    assert (tmp_path / "COORDINATOR.before-restore/ca.key").read_text() == "key"
+
+
+def test_an_old_control_plane_that_responds_stops_the_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        monkeypatch.setattr(restore, "PORTS", (server.getsockname()[1],))
+        result = run("--yes")
+    assert (result.exit_code, "[OldControlPlane]" in result.output, is_untouched()) == (1, True, True)
+
+
+def test_a_missing_bundle_is_downloaded_and_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, started: list[RestorePlan]
+) -> None:
+    def download(*_: object, **__: object) -> Path:
+        files.write(tmp_path / "plan", document.encode(restores.plan(SOURCE)))
+        return tmp_path / "bundle"
+
+    files.write(tmp_path / "plan", document.encode(replace(restores.plan(SOURCE), missing_bundles=("v1.36.2",))))
+    monkeypatch.setattr(bundles, "download", download)
+    assert "Download Kubernetes v1.36.2" in run("--dry-run").output
+    assert (run("--yes").exit_code, started) == (0, [restores.plan(SOURCE)])
