@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from typing import Any
 
@@ -11,15 +10,12 @@ import pytest
 from tests.lab import Lab, each
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
-from tests.support.cluster import checks
-from tests.support.cluster.background_command import BackgroundCommand
-from tests.support.cluster.load import Load
+from tests.support.cluster import checks, endpoints
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
 
 NAME = "api.example.org"
-SWITCH = "Switch every kubelet to the new API endpoint"
 
 
 @pytest.fixture(scope="module")
@@ -41,25 +37,7 @@ def apply_command(operator: Operator, **settings: Any) -> tuple[str, ...]:
 
 
 def apply_under_load(operator: Operator, new: str, **settings: Any) -> None:
-    """Apply settings. Assert that no request fails: to the old address until the switch, and to `new` from then on."""
-    old, number = operator.vip or operator.first.address, len(operator.get("namespaces")["items"])
-
-    def load(at: str, name: str) -> Load:
-        return Load(dataclasses.replace(operator, vip=at), writes=5, reads=10, watches=2, name=f"{name}-{number}")
-
-    before, after = load(old, "old"), load(new, "new")
-    with before, BackgroundCommand(operator.first, *apply_command(operator, **settings)) as command:
-        command.wait_for(SWITCH, 180)
-        with after:
-            if old != new:
-                before.settle()
-            command.succeed()
-            if old == new:
-                before.settle()
-            after.settle()
-    print(before.summary(), before.reasons(), after.summary(), after.reasons(), sep="\n")
-    assert (before.failed, after.failed, after.missed()) == ([], [], 0)
-    operator.vip = "" if new == operator.first.address else new
+    endpoints.change_under_load(operator, new, apply_command(operator, **settings))
     operator.kfctl("plan", "-f", CLUSTER_FILE)  # fails if there is anything left to change
 
 
