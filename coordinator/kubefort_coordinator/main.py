@@ -167,7 +167,12 @@ def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path
     try:
         fleet = coordinator.pki.ensure_fleet_ca()
         snapshots.ensure_key(coordinator)
-        coordinator.records.put_settings(Settings(address))
+        try:
+            is_known = coordinator.records.settings().address == address
+        except KubefortError:
+            is_known = False
+        if not is_known:  # otherwise the record may also say that the coordinator has moved
+            coordinator.records.put_settings(Settings(address))
         if csr is not None and certificate_out is not None:
             text = csr.read_text()
             name = identity.subject_names(load_csr(text))[1] or "admin"

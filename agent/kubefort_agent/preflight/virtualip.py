@@ -50,7 +50,7 @@ async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own:
         return [Check("VirtualIP-Address", "error", message, f"ip address del {address} dev DEVICE")]
     if (":" in address) != (":" in spec.node.address):
         message = f"virtual IP {address} and host address {spec.node.address} are in different IP families"
-        hint = "kfctl init --vip=ADDRESS   # use an address in the hosts' subnet"
+        hint = "pass --vip=ADDRESS with an address in the hosts' subnet"
         return [Check("VirtualIP-Address", "error", message, hint)]
     try:
         interface, vrrp = interfaces(spec, vip, host.root)
@@ -65,7 +65,7 @@ def outside_subnets(host: Host, vip: VirtualIP) -> list[Check]:
     if on_subnet_of(vip.address.partition("/")[0], host.root):
         return []
     message = f"virtual IP {vip.address} is in no subnet of this host, so other machines may not reach it"
-    hint = "kfctl init --vip=ADDRESS   # use an address in a subnet that `ip route` lists, or set vip.interface"
+    hint = "pass --vip=ADDRESS with an address in a subnet that `ip route` lists, or set vip.interface"
     return [Check("VirtualIP-Subnet", "warning" if vip.interface else "error", message, hint)]
 
 
@@ -102,7 +102,7 @@ def holder(observed: VipProbe) -> list[Check]:
     """Report a host that has the address."""
     if not observed.in_use:
         return []
-    hint = "kfctl init --vip=ADDRESS   # use a free address, or remove this one from that host"
+    hint = "pass --vip=ADDRESS with a free address, or remove this one from that host"
     return [Check("VirtualIP-Address", "error", f"virtual IP {observed.in_use}", hint)]
 
 

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.api import claims
 from kubefort_coordinator.api.enrolment import check_families, check_unique
 from kubefort_coordinator.cluster import backup_file, bundle_admission, snapshots, snapshots_s3
+from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
 from kubefort_coordinator.desired.load_balancers import require_image
@@ -35,7 +36,7 @@ from kubefort_coordinator.engine import journal
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.ha.confirm_restore import operators_with_access
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
-from kubefort_coordinator.state.records import HostRecord, LabelsAndTaints, SnapshotRecord
+from kubefort_coordinator.state.records import HostRecord, LabelsAndTaints, Settings, SnapshotRecord
 from kubefort_coordinator.util.text import format_names
 
 PAUSE_S = 7 * 86400.0
@@ -60,10 +61,13 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         files.remove(download)
         planes = coordinator.records.control_plane_hosts()
         moved = not any(_is_local(request, each.address) for each in planes)
-        lost = [each for each in coordinator.records.hosts() if _is_lost(each, old, request, moved=moved)]
+        lost = [each for each in coordinator.records.hosts() if _is_lost(each, request)]
         _settle_operations(coordinator)
         cluster = _settings(coordinator.records.require_cluster().cluster, request, planes, moved=moved)
         host = _replace_hosts(coordinator, cluster, lost, request)
+        with coordinator.publisher.transaction():
+            for each in coordinator.hosts.members() if moved else ():
+                coordinator.publisher.update_host(each.name, left_behind=not _is_local(request, each.address))
         workers = tuple(each.name for each in coordinator.records.hosts() if each.name != host.name)
         notes = (f"the backup is {name}", *_consequences(coordinator, old, snapshot, lost, host))
         addresses = {old_coordinator, *(each.address for each in planes)}
@@ -76,7 +80,9 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         if snapshot is not None:
             await snapshots.verify(coordinator, snapshot)
         nodes = tuple(each.name for each in lost if each.name != host.name)
-        arguments = RestoreClusterArguments(host.name, snapshot.name if snapshot else "", nodes)
+        addons = content.using_endpoint(coordinator) if cluster.endpoint != old.endpoint else []
+        names = tuple(each.name for each in addons)
+        arguments = RestoreClusterArguments(host.name, snapshot.name if snapshot else "", nodes, names)
         state = Runner(coordinator, OPERATION_TYPES, interruption).begin(
             "restore", arguments, requested_by="local/root"
         )
@@ -114,13 +120,12 @@ def _is_local(request: RestoreRequest, address: str) -> bool:
     return any(own in ipaddress.ip_network(each, strict=False) for each in request.networks)
 
 
-def _is_lost(host: HostRecord, cluster: Cluster, request: RestoreRequest, *, moved: bool) -> bool:
-    """Return whether a host cannot stay. Pod routes cannot lead to a worker on another network."""
+def _is_lost(host: HostRecord, request: RestoreRequest) -> bool:
+    """Return whether a host is removed: any but a worker that has joined, and that the new host does not replace."""
     facts = request.facts
     is_replaced = host.name == facts.hostname or canonical(host.address) == canonical(facts.address)
     is_replaced |= bool(facts.machine_id) and host.facts.machine_id == facts.machine_id
-    is_cut_off = moved and cluster.pod_network == "routed" and not _is_local(request, host.address)
-    return host.role == CONTROL_PLANE or is_replaced or is_cut_off or not host.joined
+    return host.role == CONTROL_PLANE or is_replaced or not host.joined
 
 
 def _settle_operations(coordinator: Coordinator) -> None:
@@ -212,6 +217,7 @@ def _replace_hosts(
             own = {name: getattr(each, name) for name in ("pod_index", "labels", "taints", "run_modes", "kubelet")}
             host = replace(host, **own)
         records.put_host(host)
+        records.put_settings(Settings(host.address, moved=True))  # workers that reach the API read it from their Nodes
         coordinator.publisher.update_cluster(
             cluster=replace(cluster, endpoint=endpoint(cluster, node_of(cluster, host))),
             first=host.name,
@@ -257,6 +263,8 @@ def _consequences(
     yield f"these hosts are removed, with the data on their disks, and must stay powered off: {dropped}"
     if workers := [each.name for each in coordinator.hosts.members()]:
         yield f"these workers stay, and have access: {format_names(workers, 20)}"
+    if away := [each.name for each in coordinator.hosts.members() if each.left_behind]:
+        yield f"these workers are on another network than {host.name}: {format_names(away, 20)}"
     yield f"these operators have access, even if you revoked them later: {operators_with_access(coordinator)}"
     address = canonical(split_endpoint(cluster.endpoint)[0])
     if address not in map(canonical, (host.address, cluster.vip.address.partition("/")[0] if cluster.vip else "")):

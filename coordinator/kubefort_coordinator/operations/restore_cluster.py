@@ -5,13 +5,16 @@ daemon.restore_cluster journals it in the state from a backup, after it has repl
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
 from kubefort.model.restore import RestoreClusterArguments
 
+from kubefort_coordinator.clients.kubernetes.client import ApiError
 from kubefort_coordinator.cluster import replication
+from kubefort_coordinator.cluster.addons import charts
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
@@ -19,6 +22,7 @@ from kubefort_coordinator.operations.etcd import restore as etcd
 from kubefort_coordinator.operations.ha.confirm_restore import ConfirmRestore
 from kubefort_coordinator.operations.ha.store_phases import DeleteOldState
 from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
+from kubefort_coordinator.phases.addons import InstallAddon
 from kubefort_coordinator.phases.control_plane import StartControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts
 from kubefort_coordinator.phases.nodes import RegisterNodes, StartNodes
@@ -65,7 +69,8 @@ class DeleteLostNodes(Phase):
         for node in self.nodes:
             await kubernetes.delete_node(node)
             for pod in await kubernetes.list("Pod", fields=f"spec.nodeName={node}"):
-                await kubernetes.delete("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"], force=True)
+                with contextlib.suppress(ApiError):  # an admission webhook may be down; Kubernetes tries again later
+                    await kubernetes.delete("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"], force=True)
         return DONE
 
 
@@ -88,6 +93,7 @@ def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tupl
         ApplyObjects(),
         StartNodes(hosts=(host,)),
         ApplyCoreComponents(),
+        *(InstallAddon(addon=name) for name in arguments.addons),
         RegisterNodes(hosts=(host,)),
         *(etcd.after_snapshot(coordinator) if snapshot else ()),
         ConfirmRestore(),
@@ -96,9 +102,12 @@ def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tupl
 
 
 def check(arguments: RestoreClusterArguments, coordinator: Coordinator) -> None:
-    """Raise Refused unless the state was prepared for this operation, and the snapshot is usable."""
+    """Raise Refused unless the state was prepared for this operation, and the snapshot and the charts are usable."""
     if not coordinator.records.is_unconfirmed() or coordinator.hosts.control_planes("prepared"):
         raise Refused("the cluster has control-plane hosts", "run `kfctl restore` on a new host")
+    cluster = coordinator.records.require_cluster().cluster
+    for addon in (each for each in cluster.addons if each.name in arguments.addons):
+        charts.require_installable(coordinator, cluster, addon)
     if arguments.snapshot:
         etcd.check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
 

@@ -57,8 +57,12 @@ class RestorePlan(Document, frozen=True):
 
 
 class RestoreClusterArguments(Document, frozen=True):
-    """Start the control plane on `host` from `snapshot` ("" for an external etcd), and delete the nodes `lost`."""
+    """Start the control plane on `host` from `snapshot` ("" for an external etcd), and delete the nodes `lost`.
+
+    `addons` are installed again, because they contain the former API endpoint.
+    """
 
     host: str
     snapshot: str = ""
     lost: tuple[str, ...] = ()
+    addons: tuple[str, ...] = ()

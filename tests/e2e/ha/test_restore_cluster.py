@@ -95,14 +95,16 @@ def test_with_the_name_and_address_of_the_lost_host_the_worker_returns_by_itself
 
 def test_on_another_network_the_restore_needs_new_addresses(operator: Operator, lab: Lab, tmp_path: Path) -> None:
     backup, new = back_up(operator.first, tmp_path), lab.create("far1", operator.suite)
-    lab.remove(*operator.hosts)
-    lab.cut_power(new)
-    lab.move(new)
-    lab.restore_power(new, wait=True)
-    operator.control_planes[:], operator.workers[:] = [new], []
+    (worker,) = operator.workers
+    lab.remove(operator.first)
+    lab.cut_power(new, worker)
+    lab.move(new, worker)
+    lab.restore_power(new, worker, wait=True)
+    operator.control_planes[:] = [new]
     operator.vip, operator.service_addresses = in_subnet_of(new, 250), in_subnet_of(new, 240)
     restore = [*prepare_new_host(operator, new, backup), "--yes"]
     code, output = new.run_coded(*restore, check=False, timeout=120)
     assert (code, "pass --vip and --service-addresses" in output) == (1, True), output
     print(new.run(*restore, f"--vip={operator.vip}", f"--service-addresses={operator.service_addresses}", timeout=600))
+    worker.run("kfctl", "reconnect", new.address, timeout=120)
     is_restored(operator)

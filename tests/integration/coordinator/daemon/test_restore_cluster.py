@@ -20,6 +20,7 @@ from kubefort_coordinator.cluster import backup_coverage, backup_file, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon import backup, restore_cluster
+from kubefort_coordinator.main import setup
 from kubefort_coordinator.operations.registry import OPERATION_TYPES
 from kubefort_coordinator.util import encryption
 from msgspec.structs import replace
@@ -124,7 +125,10 @@ async def test_another_network_needs_new_addresses(cluster: Running) -> None:
     with pytest.raises(InvalidInput):
         await prepare(cluster, vip="nonsense", **new)
     plan = await prepare(cluster, vip="198.51.100.100", **new)
-    assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ())
+    assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ("w-1",))
+    setup(cluster.world.directory / "prepared", "198.51.100.9", None, None)
+    records = Coordinator(cluster.world.directory / "prepared").records
+    assert (records.require_host("w-1").left_behind, records.settings().moved) == (True, True)
     with pytest.raises(Refused, match="virtual IP"):
         await prepare(cluster, address="192.0.2.100")
 
