@@ -13,6 +13,7 @@ from kubefort.errors import Refused
 from kubefort.model.restore import RestoreClusterArguments
 
 from kubefort_coordinator.clients.kubernetes.client import ApiError
+from kubefort_coordinator.clients.kubernetes.node_labels import lost_role_taint
 from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.cluster.addons import charts
 from kubefort_coordinator.context import Coordinator
@@ -55,7 +56,10 @@ class ReleaseLeases(Phase):
 
 @dataclass(frozen=True)
 class DeleteLostNodes(Phase):
-    """Delete nodes and their pods. Kubernetes would take a minute to delete the pods and so to replace them."""
+    """Delete nodes and their pods. Kubernetes would take a minute to delete the pods and so to replace them.
+
+    If one of them ran workloads because an operator removed its taint, so does `host`.
+    """
 
     nodes: tuple[str, ...] = ()
     name: ClassVar[str] = "delete-lost-nodes"
@@ -67,6 +71,8 @@ class DeleteLostNodes(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
         for node in self.nodes:
+            if (found := await kubernetes.get("Node", node)) and lost_role_taint(found):
+                coordinator.publisher.update_host(self.host, untainted=True)
             await kubernetes.delete_node(node)
             for pod in await kubernetes.list("Pod", fields=f"spec.nodeName={node}"):
                 with contextlib.suppress(ApiError):  # an admission webhook may be down; Kubernetes tries again later
@@ -89,7 +95,7 @@ def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tupl
         PrepareHosts(hosts=(host,)),
         *(from_snapshot if snapshot else (StartControlPlane(host),)),
         WaitForApiServer(host),
-        *((DeleteLostNodes(nodes=arguments.lost),) if arguments.lost else ()),
+        *((DeleteLostNodes(host, nodes=arguments.lost),) if arguments.lost else ()),
         ApplyObjects(),
         StartNodes(hosts=(host,)),
         ApplyCoreComponents(),

@@ -60,6 +60,12 @@ def is_role_taint(taint: Object) -> bool:
     return _named(taint["key"], taint["effect"], _ROLE_TAINTS)
 
 
+def lost_role_taint(node: Object) -> bool:
+    """Return whether this is a control-plane node without its taint."""
+    labels, taints = node["metadata"].get("labels") or {}, (node.get("spec") or {}).get("taints") or ()
+    return bool(labels.keys() & ROLE_KEYS) and not any(map(is_role_taint, taints))
+
+
 def node_patch(
     current: Object, node: Node, cluster: Cluster, status: NodeStatus | None = None, *, registering: bool = True
 ) -> Object:

@@ -278,7 +278,7 @@ class HostRecord(Document, frozen=True):
         key_hashes: The hashes of the public keys that the host may authenticate with.
         replaced_keys: The hashes of the keys that renewals have replaced since the host last enrolled.
         contested: The evidence that two machines use the host's identity, or "" (see api/contested.py).
-        untainted: Whether an operator removed the control-plane taint with `kfctl node taint`.
+        untainted: Whether an operator removed the control-plane taint with `kfctl node taint`, or from a lost node.
         run_modes: Component → its run mode on this host, if that differs from the cluster's.
         settings: Component → its settings on this host while a configuration change rolls out.
         fields: Cluster field → its value on this host, as JSON data, while a configuration change rolls out.

@@ -95,6 +95,16 @@ async def test_the_new_host_replaces_the_control_plane(cluster: Running, name: s
         OPERATION_TYPES["restore"].check(RestoreClusterArguments(name), coordinator)
 
 
+@pytest.mark.parametrize("removed", [False, True])
+async def test_a_taint_removed_with_kubectl_stays_removed_on_a_new_host(cluster: Running, removed: bool) -> None:
+    nodes = cluster.fakes.kubernetes.nodes
+    if removed:
+        nodes["cp-2"]["spec"]["taints"].clear()
+    await back_up(cluster)
+    await restore(cluster, await prepare(cluster))
+    assert bool(nodes["new1"]["spec"].get("taints")) != removed
+
+
 @pytest.mark.parametrize("rotated", [False, True])
 async def test_a_worker_that_changed_later_is_reverted_unless_it_has_newer_keys(
     cluster: Running, rotated: bool
