@@ -146,7 +146,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
         if not found[name].strip():
             raise InvalidInput(f"{directory / name} is empty", "write the password to this file")
     flagged = cluster if cluster.component("kube-apiserver").extra_args else current or cluster
-    flagged = replace(flagged, kubernetes_version=(current or cluster).kubernetes_version)
+    flagged = replace(flagged, kubernetes_version=cluster.kubernetes_version or (current or cluster).kubernetes_version)
     path = flagged.component("kube-apiserver").flag("authentication-config")
     for name in (each.source for each in cluster.files if each.path == path and each.source in found):
         if findings := [f"--{flag} {text}" for flag, text in authentication_findings(flagged, path, found[name])]:

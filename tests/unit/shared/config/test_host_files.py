@@ -114,6 +114,13 @@ def test_authentication_configuration_must_let_the_api_server_start(
         host_files.read(Cluster("", components=flags, files=(HostFile("/etc/a", "a"),)), tmp_path, Cluster(version))
 
 
+def test_authentication_configuration_is_checked_for_the_version_that_the_file_upgrades_to(tmp_path: Path) -> None:
+    flags = {"kube-apiserver": ComponentSettings(extra_args={"authentication-config": "/etc/a"})}
+    (tmp_path / "a").write_text("apiVersion: apiserver.config.k8s.io/v1")
+    file = Cluster("v1.34", components=flags, files=(HostFile("/etc/a", "a"),))
+    assert host_files.read(file, tmp_path, Cluster("v1.33.4")).keys() == {"a"}
+
+
 @pytest.mark.parametrize("mirrored", ["docker.io", "_default"])
 def test_credentials_that_displace_a_mirrors_are_a_warning(mirrored: str) -> None:
     registries = {mirrored: Registry(("https://m.example",)), "m.example": Registry(username="a", password_file="a")}
