@@ -104,7 +104,11 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
         kind = "newest patch" if parse(release).minor == parse(current).minor else "next minor version"
         click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
     if {*releases} - {*bundles}:
-        click.echo("As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle.")
+        click.echo(
+            "trustedKeys is set, so pass a signed bundle with --bundle."
+            if overview.cluster.trusted_keys
+            else "As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle."
+        )
     for warning in warnings:
         click.echo(f"\nWarning: {warning}.")
     return bool(choices)

@@ -216,6 +216,8 @@ def test_plan_says_what_is_newer(kfctl: Kfctl, site: Site, fake: FakeCoordinator
     assert newer(OFFLINE) == ([pinned("v1.34"), pinned("v1.35")], True)
     fake.overview = replace(fake.overview, cluster=Cluster(f"v1.{NEWEST}.90"))
     assert newer(site.flag) == ([], False)
+    fake.overview = replace(fake.overview, cluster=Cluster("v1.34.3", trusted_keys=("key",)))
+    assert "pass a signed bundle" in kfctl("upgrade", "plan", site.flag).stdout
 
 
 @pytest.mark.parametrize(
