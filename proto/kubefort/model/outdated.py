@@ -57,8 +57,8 @@ class Fault(NamedTuple):
 
 FAULTS = (
     Fault("Kubernetes", "1.36.3", "2026-07-14", "a memory leak in the kubelet (kubernetes#139823)"),
-    Fault("containerd", "2.3.7", "2026-11-16", "known vulnerabilities, such as CVE-2026-95839"),
-    Fault("containerd", "2.4.2", "2026-11-16", "known vulnerabilities, such as CVE-2026-95839"),
+    Fault("containerd", "2.3.7", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
+    Fault("containerd", "2.4.2", "2026-10-13", "known vulnerabilities, such as CVE-2026-95839"),
 )
 
 

@@ -31,12 +31,12 @@ PATCHES = {
     31: 14,
     32: 13,
     33: 13,
-    34: 12,
+    34: 13,
     35: 11,
     36: 7,
-    37: 4,
+    37: 3,
 }
-"""Minor version → its newest known patch, for use offline (kubernetes.io/releases, 2026-12-28)."""
+"""Minor version → its newest known patch, for use offline (the releases up to 2026-11-25)."""
 
 _VERSION = re.compile(r"v?(?P<major>\d+)\.(?P<minor>\d+)\.(?P<patch>\d+)(?P<suffix>[-+][0-9A-Za-z.+-]+)?")
 
@@ -116,7 +116,7 @@ class Rules:
 
     # the releases that `kfctl bundle create` downloads (containerd's RELEASES.md; 1.7 is the last with CRI v1alpha2)
     containerd: str = "1.7.34"
-    runc: str = "1.4.3"
+    runc: str = "1.4.4"
     cni_plugins: str = "1.9.1"
     helm: str = "3.8.2"
     """Helm supports the Kubernetes version that it was built for and the three before (helm.sh, "Version skew")."""
@@ -226,7 +226,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
         },
     ),
     ((32, 0), {"scheduler_liveness_path": "/livez", "scheduler_readiness_path": "/readyz"}),  # kubernetes#126945
-    ((33, 0), {"containerd": "2.3.7", "runc": "1.5.2"}),
+    ((33, 0), {"containerd": "2.3.7", "runc": "1.5.3"}),
     (
         (34, 0),
         {
