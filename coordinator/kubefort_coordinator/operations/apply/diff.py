@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from kubefort.config.loader import ClusterFile, Named
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.addresses import canonical
+from kubefort.kubeadm.addresses import canonical, split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
 from kubefort.model.cluster import (
     CONTROL_PLANE,
@@ -41,6 +41,7 @@ from kubefort.model.operation import (
 from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
 
+from kubefort_coordinator.cluster.host_addresses import with_endpoint
 from kubefort_coordinator.desired.load_balancers import default_endpoint, endpoint_after
 from kubefort_coordinator.desired.render import run_modes
 from kubefort_coordinator.state.records import HostRecord
@@ -84,7 +85,7 @@ def changes(
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
-    _addresses(found, members, file)
+    cluster, members = _addresses(found, cluster, members, file)
     _service_pool(found, cluster, file, named)
     modes = _run_modes(found, cluster, members, file, named)
     _configure(found, cluster, members, file, named, modes)
@@ -114,12 +115,25 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
             yield f"hosts: {entry.name} is a {host.role}: to change its role, run `kfctl reset {entry.name}` and rejoin"
 
 
-def _addresses(found: Changes, members: Sequence[HostRecord], file: ClusterFile) -> None:
+def _addresses(
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile
+) -> tuple[Cluster, list[HostRecord]]:
+    """Add the set-address operation. Return the settings and the hosts as the later operations will find them."""
     current = {host.name: host.address for host in members}
     given = {entry.name: canonical(entry.address) for entry in file.hosts if entry.address}
     changed = {name: new for name, new in given.items() if found.note(f"hosts.{name}.address", current[name], new)}
     if changed:
         found.operations.append(("set-address", SetAddressArguments(changed)))
+    # An address of the other IP family replaces the host's second address.
+    moved = {name: new for name, new in changed.items() if (":" in new) == (":" in current[name])}
+    for name, new in moved.items():
+        if file.endpoint and canonical(split_endpoint(file.endpoint)[0]) == current[name]:
+            raise InvalidInput(
+                f"endpoint: {file.endpoint} is at the address that {name} gives up",
+                f'write {new} in its place, or set `endpoint: ""`, and re-run the command; nothing was changed',
+            )
+        cluster = with_endpoint(cluster, current[name], new)
+    return cluster, [msgspec.structs.replace(host, address=moved.get(host.name, host.address)) for host in members]
 
 
 def _run_modes(

@@ -211,3 +211,28 @@ def test_a_difference_inside_a_setting_shows_the_default_that_it_replaces() -> N
 def test_only_addresses_that_differ_are_changed() -> None:
     result = found(hosts=[entry("cp1", address="10.0.0.1"), entry("cp2", address="10.0.0.9"), entry("cp3")])
     assert result.operations == [("set-address", SetAddressArguments({"cp2": "10.0.0.9"}))]
+
+
+MOVED = [entry("cp1", address="10.0.0.9")]
+ON_CP1 = Cluster("v1.36.2", endpoint="10.0.0.1:6443")
+
+
+@pytest.mark.parametrize(
+    ("cluster", "settings", "endpoints"),
+    [
+        (ON_CP1, {"endpoint": ""}, []),
+        (ON_CP1, {"endpoint": "10.0.0.9:6443"}, []),
+        (ON_CP1, {"endpoint": "", "loadBalancer": "haproxy"}, ["10.0.0.9:8443"]),
+        (CLUSTER, {"endpoint": "", "vip": None}, ["10.0.0.9:6443"]),
+    ],
+)
+def test_the_endpoint_is_at_the_address_that_the_same_file_gives_its_host(
+    cluster: Cluster, settings: dict[str, Any], endpoints: list[str]
+) -> None:
+    operations = found(cluster, hosts=MOVED, **settings).operations
+    assert [each.endpoint for _, each in operations if isinstance(each, LoadBalancerArguments)] == endpoints
+
+
+def test_an_endpoint_at_an_address_that_the_file_takes_away_is_refused() -> None:
+    with pytest.raises(InvalidInput, match="the address that cp1 gives up"):
+        found(ON_CP1, hosts=MOVED, endpoint="10.0.0.1:6443")
