@@ -131,6 +131,8 @@ class SwitchAddresses(Phase):
         with coordinator.publisher.transaction():
             host_addresses.move(coordinator, plan.moved, plan.cluster)
             coordinator.records.put_settings(Settings(canonical(self.arguments.address)))
+            if plan.moved:  # an interrupted change of the virtual IP may have left addresses of the old network
+                coordinator.publisher.update_cluster(other_vips=())
             for host in coordinator.records.hosts() if plan.moved else ():
                 if host.name in self.arguments.skipped or not host.joined:
                     coordinator.publisher.update_host(host.name, left_behind=True)

@@ -167,6 +167,7 @@ async def test_disconnected_hosts_find_the_coordinators_new_address_on_their_nod
 async def test_relocation_waits_for_all_hosts_and_a_skipped_one_follows_later(running: Running) -> None:
     coordinator, before = running.world.coordinator, addresses(running)
     await running.world.host_named("cp-3").stop()
+    coordinator.publisher.update_cluster(other_vips=(VirtualIP("192.0.2.100"),))  # of an aborted change
     for name, last in (("cp-1", 1), ("cp-2", 2), ("w-1", 4)):
         await boot(running, name, f"198.51.100.{last}", network=NEW)
     await follow(running)
@@ -182,6 +183,7 @@ async def test_relocation_waits_for_all_hosts_and_a_skipped_one_follows_later(ru
     assert sorted(coordinator.routes.table.routes.values()) == ["198.51.100.1", "198.51.100.2", "198.51.100.4"]
     assert [bool(peer.pod_cidrs) for peer in coordinator.publisher.spec("w-1").peers] == [True, True, False]
     assert coordinator.records.require_cluster().cluster.endpoint == "198.51.100.1:6443"
+    assert coordinator.publisher.spec("cp-1").vips == ()
     assert (await running.start("relocate", skipping)).id == ""
 
     running.world.host_named("cp-3").start()
