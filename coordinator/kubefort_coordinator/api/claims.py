@@ -96,3 +96,11 @@ def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -
     for address, owner in owners:
         if address and owner != host.name and canonical(address) in own:
             raise Refused(f"address {address} is already used by {owner}", "give this host another address")
+    # The released virtual IPs and endpoints stay there, and a worker's serving certificate cannot have them.
+    is_new_worker = record.bootstrapped and host.role != CONTROL_PLANE and records.host(host.name) is None
+    is_verified = cluster.kubelet_serving_certificates == "verified"
+    if is_new_worker and is_verified and canonical(host.address) in map(canonical, cluster.cert_sans):
+        raise Refused(
+            f"address {host.address} is an address of the API in certSans, so `kubectl logs` would fail on this worker",
+            "give this host another address, or apply `kubeletServingCertificates: signed` first",
+        )

@@ -146,6 +146,8 @@ def warnings(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tupl
     members, new = coordinator.hosts.members(), requested(coordinator, arguments)
     away = [host.name for host in members if not coordinator.sessions.session(host.name).connections]
     why = "the agent is not connected; the node keeps the old API endpoint, which may stop working, until it is"
+    if new.endpoint != coordinator.records.require_cluster().cluster.endpoint:
+        why += "; a node that is off stops the operation at kube-proxy's rollout, so start or remove it first"
     found = [f"{format_names(away)}: {why}"] if away else []
     address = split_endpoint(new.endpoint)[0]
     if host := next((each.name for each in members if each.address == address), ""):

@@ -9,14 +9,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model.addons import API_HOST, Addon
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import ApplyArguments, LoadBalancerArguments, OperationState, Plan
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, NodeStatus
+from kubefort.model.status import Check, Facts, NodeStatus
+from kubefort_coordinator.api import claims
 from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.engine import planner
 from kubefort_coordinator.operations.reconfigure import load_balancer
@@ -190,3 +191,30 @@ async def test_an_add_on_with_the_api_address_follows_before_the_old_one_is_rele
     names = [getattr(each, "addon", each.name) for each in load_balancer.phases(arguments, coordinator)]
     assert names.index("switch-endpoint") < names.index("network") < names.index("stop-old-endpoint")
     assert "web" not in names
+
+
+async def test_a_worker_cannot_join_with_a_released_address_that_its_certificate_would_lack(site: Site) -> None:
+    await site.apply(vip={"address": A})
+    await site.apply(vip={"address": B})
+    records = site.running.world.coordinator.records
+    worker = msgspec.structs.replace(records.require_host("w-1"), name="w-2", address=A, facts=Facts("w-2", "2", A))
+    verified, signed = (
+        msgspec.structs.replace(
+            site.record, cluster=msgspec.structs.replace(site.record.cluster, kubelet_serving_certificates=each)
+        )
+        for each in ("verified", "signed")
+    )
+    with pytest.raises(Refused, match="certSans"):
+        claims.check_addresses(verified, worker, records)
+    claims.check_addresses(signed, worker, records)
+    claims.check_addresses(verified, msgspec.structs.replace(worker, role="control-plane"), records)
+
+
+async def test_a_disconnected_worker_is_named_and_switches_when_it_returns(site: Site) -> None:
+    world, worker = site.running.world, site.running.world.host_named("w-1")
+    await worker.stop()
+    await world.until(lambda: not world.coordinator.sessions.session("w-1").connections)
+    ended = await site.apply(vip={"address": A})
+    assert any(each.startswith("w-1") and "kube-proxy" in each for each in ended.warnings)
+    worker.start()
+    await world.until(lambda: worker.specs[-1].cluster.endpoint == f"{A}:6443")
