@@ -22,7 +22,7 @@ from kubefort.system.process import CommandFailed, run
 from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
-from kfctl.local.enrolment import check_valid
+from kfctl.local.enrolment import check_valid, lost_address
 from kfctl.output.status import coverage
 
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
@@ -41,6 +41,7 @@ async def examine(
                 found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
         found = [Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "", error.hint), *await _components()]
+        found += await _own_address()
     else:
         require_found(overview)
         if overview.health and overview.health.max_age and not quiet:
@@ -67,6 +68,17 @@ async def _components() -> list[Problem]:
         for each in conditions
         if not each.ok
     ]
+
+
+async def _own_address() -> list[Problem]:
+    """Report that this host no longer has its address, which may be why the coordinator is unavailable."""
+    if not (old := await lost_address()):
+        return []
+    command = (
+        "kfctl relocate    # on the coordinator's host, if all hosts were moved to another network\n"
+        "kfctl reconnect ADDRESS    # on each other host, with the coordinator's address"
+    )
+    return [Problem(Reason.ADDRESS_LOST, f"this host no longer has its address {old}", "", command)]
 
 
 async def _services() -> list[Problem]:

@@ -47,7 +47,7 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
             lambda: _verify(member, host_port(host, port)), wait_s, lambda note: click.echo(note, err=True)
         )
     except Unavailable as error:
-        if wait_s or not await _has_moved():
+        if wait_s or not await enrolment.lost_address():
             raise
         addresses.append(known.fleet_address)
         status = "waiting"
@@ -91,11 +91,6 @@ async def _verify(member: Member, enrolment_address: str) -> None:
         "check the address; if the fleet CA was rotated while this host was away, run "
         f"`kfctl node readmit {member.identity.common_name}` on the coordinator's host",
     )
-
-
-async def _has_moved() -> bool:
-    spec, assigned = enrolment.stored_spec(), await this_host.addresses()
-    return spec is not None and bool(assigned) and spec.node.address not in assigned
 
 
 def point_operator_at(config: Path, member: Member) -> None:

@@ -168,6 +168,13 @@ def stored_spec() -> NodeSpec | None:
         return None
 
 
+async def lost_address() -> str:
+    """Return this host's address in the cluster if the host now has only other addresses, otherwise ""."""
+    spec = stored_spec()
+    assigned = await this_host.addresses() if spec is not None else ()
+    return spec.node.address if spec is not None and assigned and spec.node.address not in assigned else ""
+
+
 async def _is_cleaning() -> bool:
     spec = stored_spec()
     return spec is not None and spec.stage == "absent" and await this_host.is_active(AGENT)

@@ -148,6 +148,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         unconfirmed=coordinator.records.is_unconfirmed(),
         store=coordinator.store_kind,
         address=coordinator.records.settings().address,
+        moved=coordinator.records.settings().moved,
         csrs=external_ca.pending_csrs(coordinator.records),
         fleet_cas=fleet_ca.certificates(coordinator),
         service_addresses=holders.overview(coordinator),

@@ -4,7 +4,7 @@
 
 Certificates, flags, routes, VRRP peers and load balancer backends are rendered from the record, so `move` changes them
 all. What is stored inside the cluster is changed by kubefort_coordinator.phases.addresses. Until that is done and the
-host has dropped its old address, a control-plane host has `previous_addresses`.
+host has dropped its old address, the record has `previous_addresses`.
 
 An operator's command, a new address at boot and the move of a whole cluster differ only in who decides, and when.
 """
@@ -97,13 +97,12 @@ def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
             raise InvalidInput(f"cannot change the IP family of {host.name} from that of {host.address}")
         address, second = host.address, address
     own.sort(key=lambda each: (each != address, each != second))  # the order selects the second address
-    kept = tuple(each for each in own if each == address or each != host.address)
     moved = replace(
-        host, address=address, left_behind=False, facts=replace(host.facts, address=address, addresses=kept)
+        host, address=address, left_behind=False, facts=replace(host.facts, address=address, addresses=tuple(own))
     )
     if (address, second_address(cluster, moved)) == (host.address, second_address(cluster, host)):
         return replace(host, left_behind=False)
-    if address != host.address and host.role == CONTROL_PLANE:
+    if address != host.address and (host.role == CONTROL_PLANE or host.address in own):
         previous = dict.fromkeys(each for each in (*host.previous_addresses, host.address) if each != address)
         moved = replace(moved, previous_addresses=tuple(previous))
     return moved

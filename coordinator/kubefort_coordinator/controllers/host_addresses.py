@@ -51,7 +51,7 @@ async def step(coordinator: Coordinator) -> None:
             _follow(coordinator, host, address)
         elif host.left_behind and (facts := host_addresses.reported(coordinator, host.name)):
             coordinator.publisher.update_host(host.name, left_behind=host.address not in facts.addresses)
-    if any(has_left(coordinator, host) for host in coordinator.records.control_plane_hosts()):
+    if any(has_left(coordinator, host) for host in coordinator.records.hosts()):
         await announce(coordinator)
 
 

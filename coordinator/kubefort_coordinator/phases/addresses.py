@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+import msgspec
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import canonical, split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE
@@ -16,6 +17,7 @@ from kubefort_coordinator.cluster.host_addresses import reported
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, BatchPhase, Done, Outcome, Phase, Wait, wait_concurrently
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.phases.restart import now
 from kubefort_coordinator.state.records import HostRecord
 from kubefort_coordinator.util.text import format_names
 
@@ -33,7 +35,7 @@ async def announce(coordinator: Coordinator) -> None:
 
     Raises Unavailable while etcd has no quorum.
     """
-    moved = [host for host in coordinator.records.control_plane_hosts() if host.previous_addresses]
+    moved = [host for host in coordinator.records.hosts() if host.previous_addresses]
     record = coordinator.records.require_cluster()
     if any(host.etcd is not None for host in moved):
         async with coordinator.etcd() as etcd:
@@ -49,7 +51,18 @@ async def announce(coordinator: Coordinator) -> None:
     for host in moved:
         current = coordinator.records.host(host.name)
         if current is not None and current.address == host.address and has_left(coordinator, current):
-            coordinator.publisher.update_host(host.name, previous_addresses=())
+            _forget(coordinator, current)
+
+
+def _forget(coordinator: Coordinator, host: HostRecord) -> None:
+    """Drop the previous addresses, and restart a kubelet that may have connected from one.
+
+    It would otherwise wait on the dead connection until its node is NotReady.
+    """
+    own = tuple(each for each in host.facts.addresses if each not in host.previous_addresses)
+    restarts = host.restarts if own == host.facts.addresses else {**host.restarts, "kubelet": now(coordinator)}
+    facts = msgspec.structs.replace(host.facts, addresses=own)
+    coordinator.publisher.update_host(host.name, previous_addresses=(), facts=facts, restarts=restarts)
 
 
 @dataclass(frozen=True)
@@ -91,7 +104,9 @@ class WaitForAddresses(BatchPhase):
         outcome = await wait_concurrently(self.hosts, lambda name: _arrived(coordinator, name), self.finished, 1.0)
         hosts = map(coordinator.records.require_host, self.hosts)
         kept = [host for host in hosts if host.previous_addresses and not has_left(coordinator, host)]
-        notes = (f"you can now remove {', '.join(host.previous_addresses)} from {host.name}" for host in kept)
+        notes = (
+            f"{', '.join(host.previous_addresses)} still on {host.name}, which you can now remove" for host in kept
+        )
         return Done("\n".join(notes)) if isinstance(outcome, Done) else outcome
 
 

@@ -127,7 +127,7 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
     elif isinstance(evidence, CertificateState):
         words = _certificate(concern.reason, evidence, name, now)
     else:
-        words = _connection(concern.reason, host, now) or _state(concern.reason, host, overview)
+        words = _connection(concern.reason, host, overview) or _state(concern.reason, host, overview)
     reason = Reason.HOST_UNREACHABLE if concern == concerns.DISCONNECTED and host.unreachable else concern.reason
     return Problem(reason, *words, (name,), concern.severity, concern.subject)
 
@@ -151,8 +151,8 @@ def _certificate(reason: Reason, each: CertificateState, name: str, now: float) 
     return what, "the CA rotation is not finished", "kfctl certs rotate-ca"
 
 
-def _connection(reason: Reason, host: HostOverview, now: float) -> _Words | None:
-    name = host.name
+def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Words | None:
+    name, now = host.name, overview.time
     if reason == Reason.IDENTITY_CONTESTED:
         why = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
         command = f"kfctl node revoke {name}\nkfctl node readmit {name}    # only if the host itself is not compromised"
@@ -173,11 +173,13 @@ def _connection(reason: Reason, host: HostOverview, now: float) -> _Words | None
         if host.last_seen
         else "not seen since the coordinator started"
     )
+    may_be_lost = overview.moved and not host.last_seen
+    reconnect = f"on {name}: kfctl reconnect {overview.address}    # the coordinator has a new address\n" * may_be_lost
     if not host.unreachable:
-        return "the agent is not connected", ago, _CHECK_AGENT.format(name)
+        return "the agent is not connected", ago, reconnect + _CHECK_AGENT.format(name)
     why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
     command = "check the host's power, network interface and cable, and any firewall between the hosts"
-    return "the host is unreachable", why, command
+    return "the host is unreachable", why, reconnect + command
 
 
 def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> _Words:

@@ -137,7 +137,7 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         ALL,
         r"bind: cannot assign requested address",
         "the host no longer has its IP address: the network interface or its configuration changed",
-        "on {host}: ip address    # restore the address that kfctl nodes shows",
+        "on {host}: ip address    # restore the address that kfctl nodes shows, or run kfctl node set-address",
         "Linux: EADDRNOTAVAIL",
     ),
     CrashSignature(

@@ -212,6 +212,7 @@ class RelocateArguments(Document, frozen=True):
         address: The new address of the coordinator's host.
         addresses: Host name → its new address, if that is not the one from which its agent connects.
         skipped: The hosts that are not waited for.
+        hosts: All other hosts. The coordinator fills this in.
     """
 
     address: str
@@ -220,6 +221,7 @@ class RelocateArguments(Document, frozen=True):
     service_addresses: tuple[str, ...] = ()
     addresses: dict[str, str] = {}
     skipped: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
 
 
 class StoreArguments(Document, frozen=True):

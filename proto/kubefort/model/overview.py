@@ -190,6 +190,7 @@ class Overview(Document, frozen=True):
         health: The result of a health check, if the caller requested one.
         redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
         unconfirmed: The state is from a backup, and waits for `kfctl coordinator confirm`.
+        moved: The coordinator's host had another address before, which some agents may still use.
     """
 
     version: str
@@ -214,6 +215,7 @@ class Overview(Document, frozen=True):
     other_hosts: tuple[HostOverview, ...] = ()
     unconfirmed: bool = False
     upgrading_to: str = ""
+    moved: bool = False
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

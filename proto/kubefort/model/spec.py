@@ -56,7 +56,7 @@ class Node(Document, frozen=True):
     Attributes:
         pod_cidrs: Empty if a network plugin, not Kubefort, assigns pod addresses.
         second_address: The address of the other IP family in a dual-stack cluster.
-        previous_addresses: After a control-plane host got a new address, those at which etcd may still know it.
+        previous_addresses: The host's former addresses, while it still has them or etcd may still know it by them.
     """
 
     name: str

@@ -252,7 +252,7 @@ def test_lost_address_and_rejected_clone_have_fixes() -> None:
     refused, lost = findings(overview(seen, vip=False))
     assert (refused.detail, refused.command) == ("another machine", "put it back\nor reset it")
     assert "address 10.0.0.1" in lost.message
-    assert "assign 10.0.0.1" in lost.command
+    assert "kfctl node set-address cp1 10.0.0.7" in lost.command
 
 
 def test_missing_verified_snapshot_is_a_warning() -> None:
@@ -309,3 +309,28 @@ def test_the_dashboard_marks_the_certificates_that_are_findings(days: int, warni
     seen = overview(cp1, vip=False, fleet_cas=(certificate("fleet-ca", days),))
     marked = [each for each in rows.certificates(seen.hosts, seen) if each["warnAfter"] < seen.time]
     assert len(marked) == len(findings(seen)) == warnings
+
+
+@pytest.mark.parametrize(
+    ("addresses", "network", "command"),
+    [
+        (("10.0.0.7", "10.0.0.100", "172.17.0.1"), "10.0.0.0/24", "kfctl node set-address w1 10.0.0.7"),
+        (("10.0.0.7", "10.0.0.8"), "10.0.0.0/24", "kfctl node set-address w1 ADDRESS"),
+        (("10.1.0.7", "10.244.0.1"), "10.1.0.0/24", "kfctl node set-address w1 10.1.0.7"),
+    ],
+)
+def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str, command: str) -> None:
+    lost = host("w1", role="worker")
+    assert lost.status is not None
+    facts = msgspec.structs.replace(lost.status.facts, addresses=addresses, networks=(network,))
+    lost = msgspec.structs.replace(lost, status=msgspec.structs.replace(lost.status, facts=facts))
+    (found,) = (each for each in findings(overview(host("cp1", True), lost)) if each.reason == Reason.ADDRESS_LOST)
+    assert found.command.split("    #")[0] == command
+    assert ("kfctl relocate" in found.command) == (network == "10.1.0.0/24")
+
+
+@pytest.mark.parametrize("moved", [True, False])
+def test_host_that_has_not_found_a_moved_coordinator_is_told_to_reconnect(moved: bool) -> None:
+    away = msgspec.structs.replace(host("w1", role="worker"), connected=False, last_seen=0.0, status=None)
+    seen = msgspec.structs.replace(overview(host("cp1", True), away), address="10.0.0.7", moved=moved)
+    assert any("kfctl reconnect 10.0.0.7" in each.command for each in findings(seen)) == moved

@@ -24,6 +24,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.operations.ha.store_phases import ReturnToEtcd
+from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
 from kubefort_coordinator.operations.vip.service_pool import UpdateServices
 from kubefort_coordinator.phases.addons import InstallAddon
 from kubefort_coordinator.phases.addresses import AnnounceAddresses, WaitForAddresses
@@ -130,9 +131,10 @@ class SwitchAddresses(Phase):
             return Wait(plan.missing)
         with coordinator.publisher.transaction():
             host_addresses.move(coordinator, plan.moved, plan.cluster)
-            coordinator.records.put_settings(Settings(canonical(self.arguments.address)))
             if plan.moved:  # an interrupted change of the virtual IP may have left addresses of the old network
                 coordinator.publisher.update_cluster(other_vips=())
+            if plan.moved or coordinator.records.settings().address != canonical(self.arguments.address):
+                coordinator.records.put_settings(Settings(canonical(self.arguments.address), moved=True))
             for host in coordinator.records.hosts() if plan.moved else ():
                 if host.name in self.arguments.skipped or not host.joined:
                     coordinator.publisher.update_host(host.name, left_behind=True)
@@ -158,6 +160,10 @@ class WaitForVirtualIP(Phase):
         return DONE if len(vip.holders(coordinator)) == 1 else Wait("one host to hold the virtual IP", 1.0)
 
 
+def resolve(arguments: RelocateArguments, coordinator: Coordinator) -> RelocateArguments:
+    return replace(arguments, hosts=tuple(host.name for host in _included(arguments, coordinator)))
+
+
 def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     hosts, cluster = _included(arguments, coordinator), coordinator.records.require_cluster().cluster
     return (
@@ -166,9 +172,10 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
         ApplyObjects(),
         ApplyCoreComponents(),
         *(InstallAddon(addon=each.name) for each in content.using_endpoint(coordinator)),
-        WaitForAddresses(hosts=tuple(host.name for host in hosts)),
+        WaitForAddresses(hosts=arguments.hosts),
         *((WaitForVirtualIP(),) if cluster.vip else ()),
         *((UpdateServices(),) if cluster.service_load_balancer else ()),
+        *(() if arguments.skipped else (final_check(cluster, arguments.hosts),)),  # add-ons need a missing host's pods
         *((ReturnToEtcd(),) if replication.wanted(coordinator) else ()),
     )
 
@@ -223,7 +230,8 @@ OPERATION_TYPE = OperationType(
     name="relocate",
     arguments=RelocateArguments,
     title=lambda _: "Relocate the cluster",
-    hosts=lambda _: (),
+    hosts=lambda arguments: arguments.hosts,
+    resolve=resolve,
     phases=phases,
     satisfied=satisfied,
     check=check,

@@ -94,6 +94,7 @@ async def test_planned_change_reaches_everything_and_ends_when_the_old_address_i
     await boot(running, "cp-1", new)
     await follow(running)
     assert with_old_address() == set()
+    assert "kubelet" in coordinator.publisher.spec("cp-1").restarts
     assert (await set_address(running, "cp-1", new)).id == ""
 
 
@@ -130,6 +131,31 @@ async def test_host_that_boots_with_another_address_is_followed(running: Running
     assert addresses(running)[index] == "192.0.2.50"
     assert running.fakes.etcd.log == ["https://192.0.2.2:2380 becomes https://192.0.2.50:2380"] * (name == "cp-2")
     assert coordinator.records.require_host(name).previous_addresses == ()
+    assert coordinator.publisher.spec(name).restarts == {}
+
+
+async def test_worker_returns_to_an_address_that_it_gave_up(running: Running) -> None:
+    await boot(running, "w-1", "192.0.2.4", "192.0.2.44")
+    assert (await running.end((await set_address(running, "w-1", "192.0.2.44")).id)).status == "succeeded"
+    await boot(running, "w-1", "192.0.2.44")
+    await follow(running)
+    assert "kubelet" in running.world.coordinator.publisher.spec("w-1").restarts
+    await boot(running, "w-1", "192.0.2.4")
+    await follow(running)
+    assert addresses(running)[3] == "192.0.2.4"
+
+
+async def test_dual_stack_host_keeps_its_second_address_unless_that_is_the_one_to_change(running: Running) -> None:
+    coordinator = running.world.coordinator
+    for last, name in enumerate(NAMES, 1):
+        host = coordinator.records.require_host(name)
+        coordinator.publisher.update_host(name, facts=replace(host.facts, addresses=(host.address, f"fd00::{last}")))
+    configure(running, pod_subnets=("10.244.0.0/16", "fd01::/56"), service_subnets=("10.96.0.0/12", "fd02::/108"))
+    await boot(running, "w-1", "192.0.2.4", "fd01:0:0:3::1", "fd00::44", "fd00::4", "192.0.2.44")
+    for new, second in (("192.0.2.44", "fd00::4"), ("FD00::44", "fd00::44")):
+        assert (await running.end((await set_address(running, "w-1", new)).id)).status == "succeeded"
+        node = coordinator.publisher.spec("w-1").node
+        assert (node.address, node.second_address) == ("192.0.2.44", second)
 
 
 @pytest.mark.parametrize(
