@@ -169,6 +169,8 @@ def test_upgrading_host_spec_has_old_and_new_version() -> None:
 
 
 HOST_VALUES: dict[str, Any] = {
+    "previous_addresses": ("192.0.2.77",),
+    "left_behind": True,
     "self_upgrade": SelfUpgradeSpec(1, "2.0", (), (), 60),
     "overrides": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
