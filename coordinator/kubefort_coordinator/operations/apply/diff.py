@@ -99,8 +99,7 @@ def _immutable_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iter
     """Yield an error for each immutable setting that the file changes."""
     for each in msgspec.structs.fields(Cluster):
         setting, old, new = SETTINGS[each.name], getattr(cluster, each.name), getattr(file, each.name)
-        omitted = each.encode_name not in named or (each.name == "kubernetes_version" and not new)
-        if setting.change == "never" and not omitted and old != new:
+        if setting.change == "never" and each.encode_name in named and old != new:
             yield f"cannot change {each.encode_name} from {_short(old)} to {_short(new)}: {setting.hint.format(new)}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 from kfctl.actions.validate import validate
-from kubefort.config import addon_files, kubectl_yaml, loader
+from kubefort.config import addon_files, fields, kubectl_yaml, loader
 from kubefort.errors import InvalidInput
 from kubefort.model import host_files
 from kubefort.model.cluster import SETTINGS, Cluster, HostEntry
@@ -40,7 +41,15 @@ API_SERVER = {
         "oidc-client-id": "kubernetes",
     },
     "extraEnvs": {"ANY": SECRET},
-    "extraVolumes": [{"name": "audit", "hostPath": "/var/log/audit", "mountPath": "/var/log/audit"}],
+    "extraVolumes": [
+        {
+            "name": "audit",
+            "hostPath": "/var/log/audit",
+            "mountPath": "/var/log/audit",
+            "readOnly": False,
+            "pathType": "Directory",
+        }
+    ],
     "patch": {"spec": {"containers": [{"name": "kube-apiserver", "env": [{"name": "A", "value": SECRET}]}]}},
 }
 
@@ -50,10 +59,10 @@ SAMPLES: dict[str, Any] = {
     "name": "no",
     "domain": "example.internal",
     "endpoint": "api.example.org:443",
-    "vip": {"address": "10.0.0.100", "vrid": 7},
+    "vip": {"address": "10.0.0.100", "interface": "eth1", "vrid": 7, "intervalMs": 500, "transport": "multicast"},
     "loadBalancer": "nginx",
     "loadBalancerPort": 9443,
-    "failover": {"moveAfterSeconds": 7},
+    "failover": {"moveAfterSeconds": 7, "resetAfterSeconds": 70},
     "podSubnets": ["10.32.0.0/16"],
     "serviceSubnets": ["10.64.0.0/20"],
     "podNetwork": "external",
@@ -63,18 +72,38 @@ SAMPLES: dict[str, Any] = {
     "encryptionAtRest": False,
     "certSans": ["api.example.org"],
     "components": {"kube-apiserver": API_SERVER, "etcd": {"runMode": "systemd"}, "haproxy": {"runMode": "docker"}},
-    "etcdSnapshots": {"intervalHours": 0, "s3": {"bucket": "backups"}},
-    "rebootSchedule": {"windows": ["Sat 02:00-05:00"], "maxUnavailable": "25%"},
+    "etcdSnapshots": {
+        "intervalHours": 0,
+        "retention": 3,
+        "s3": {"bucket": "backups", "endpoint": "https://s3.example.org", "region": "eu", "prefix": "a/"},
+        "recipients": ["age1cuz8q830jtpdcc86tyc242vg2e2xa9z26hwg0l2c7pm85fp2y4kqvvx0j9"],
+    },
+    "rebootSchedule": {
+        "windows": ["Sat 02:00-05:00"],
+        "update": True,
+        "maxUnavailable": "25%",
+        "deleteEmptydirData": True,
+        "rebootTimeoutMinutes": 7,
+    },
     "certificateAuthorities": ETCD_CA,
     "externalEtcd": ["https://10.0.0.21:2379"],
     "store": "etcd",
     "files": [
-        {"path": "/etc/a", "source": "password"},
+        {"path": "/etc/a", "source": "password", "components": ["kubelet"], "allHosts": True},
         {"path": "/etc/b", "content": f"{SECRET}\n", "mode": "0644"},
         {"path": "/etc/c", "content": ""},
     ],
-    "registries": {"registry.example.org": {"username": "me", "passwordFile": "password"}},
-    "proxy": {"httpsProxy": "http://proxy.example.org:3128", "username": "me", "passwordFile": "password"},
+    "registries": {
+        "registry.example.org": {"username": "me", "passwordFile": "password", "caFile": "ca.crt"},
+        "docker.io": {"mirrors": ["https://mirror.example.org"], "insecureSkipVerify": True, "plainHttp": True},
+    },
+    "proxy": {
+        "httpProxy": "http://proxy.example.org:3128",
+        "httpsProxy": "http://proxy.example.org:3128",
+        "noProxy": [".example.org"],
+        "username": "me",
+        "passwordFile": "password",
+    },
     "kubelet": {"maxPods": 200, "shutdownGracePeriod": None, "staticPodURLHeader": {"X-Who": [SECRET]}},
     "kubeletServingCertificates": "signed",
     "kubeProxy": {"mode": "nftables"},
@@ -84,7 +113,8 @@ SAMPLES: dict[str, Any] = {
     "profile": "cis",
     "profiling": True,
     "addons": [
-        {"name": "a", "manifests": ["secret.yaml"]},
+        {"name": "a", "manifests": ["secret.yaml"], "namespace": "a", "wait": False, "timeoutSeconds": 7},
+        {"name": "local", "chart": {"path": "chart.tgz"}, "images": ["example.org/web:1"]},
         {
             "name": "b",
             "chart": {"repository": "https://charts.example.org", "name": "web", "version": "1.2.3"},
@@ -92,7 +122,14 @@ SAMPLES: dict[str, Any] = {
             "valuesFiles": ["secret.yaml"],
         },
     ],
-    "serviceLoadBalancer": {"addresses": ["10.0.0.200-10.0.0.220"]},
+    "serviceLoadBalancer": {
+        "addresses": ["10.0.0.200-10.0.0.220"],
+        "vrid": 7,
+        "interface": "eth1",
+        "loadBalancerClass": "example.org/own",
+        "requireClass": True,
+        "nodeGraceSeconds": 7,
+    },
     "controlPlaneWorkloads": True,
 }
 NEEDS: dict[str, dict[str, Any]] = {
@@ -108,7 +145,7 @@ HOSTS: list[dict[str, Any]] = [
         "role": "worker",
         "address": "10.0.0.2",
         "labels": {"example.org/auth": "true", "size": "010"},
-        "taints": [{"key": "dedicated", "effect": "NoSchedule"}],
+        "taints": [{"key": "dedicated", "effect": "NoSchedule", "value": "yes"}],
         "runModes": {"kube-proxy": "systemd"},
         "kubelet": {"maxPods": 50},
         "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},
@@ -133,8 +170,10 @@ def create(coordinator: Coordinator, **settings: Any) -> Cluster:
     file, _ = loader.parse(text.encode(), "cluster.yaml")
     cluster, manifest = file.cluster("v1.36.2"), coordinator.directory / "secret.yaml"
     manifest.write_text(json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": SECRET}}))
+    manifest.with_name("chart.tgz").write_bytes(gzip.compress(SECRET.encode()))
     stored = {name: coordinator.pki.store_file(e) for name, e in addon_files.read(cluster, manifest.parent).items()}
     manifest.unlink()
+    manifest.with_name("chart.tgz").unlink()
     cluster = host_files.with_sources(cluster, lambda _: coordinator.pki.store_file(SECRET.encode()))
     cluster = addon_files.with_stored(cluster, stored)
     derived = f"{cluster.vip.address if cluster.vip else '10.0.0.1'}:{8443 if 'loadBalancer' in settings else 6443}"
@@ -155,8 +194,18 @@ def plan(coordinator: Coordinator, data: object) -> Steps:
     return planner.plan(ApplyArguments("view.yaml", kubectl_yaml.dump(data).encode()), coordinator)
 
 
-def test_every_field_of_a_host_has_a_sample() -> None:
-    assert {key for host in HOSTS for key in host} == {each.encode_name for each in msgspec.structs.fields(HostEntry)}
+def test_every_nested_field_has_a_sample() -> None:
+    def changed(value: object) -> Iterator[tuple[type, str]]:
+        if isinstance(value, msgspec.Struct):
+            yield from ((type(value), key) for key in msgspec.to_builtins(value))  # it omits the defaults
+            value = msgspec.structs.astuple(value)
+        for each in value.values() if isinstance(value, dict) else value if isinstance(value, tuple) else ():
+            yield from changed(each)
+
+    data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **SAMPLES, "hosts": HOSTS}
+    kinds = [each.cls for _, each in fields.objects(msgspec.inspect.type_info(loader.ClusterFile))]
+    declared = {(kind, each.encode_name) for kind in kinds for each in msgspec.structs.fields(kind)}
+    assert declared - {*changed(msgspec.convert(data, loader.ClusterFile))} == set(), "add these to SAMPLES or HOSTS"
 
 
 @pytest.mark.parametrize("name", SETTINGS)
