@@ -34,16 +34,6 @@ class Operator(Document, frozen=True):
     renew_from: float = 0.0
 
 
-class _Node(msgspec.Struct):
-    address: str
-
-
-class _Spec(msgspec.Struct):
-    """The part of a NodeSpec that `load` needs. It ignores all other fields, which would take long to decode."""
-
-    node: _Node
-
-
 def admitted(address: str, who: Identity) -> Operator:
     """Return the configuration for a newly issued certificate, with its renewal time."""
     return Operator(address, who, identity.not_after(who.certificate) - RENEW_BEFORE_S)
@@ -74,9 +64,9 @@ def load(path: Path) -> Operator:
 def _through_loopback(who: Operator) -> Operator:
     """Replace this host's own address if the host no longer has it, so that an operator can repair that."""
     try:
-        own = msgspec.json.decode(paths.SPEC.read_bytes(), type=_Spec).node.address
+        own = str(msgspec.json.decode(paths.SPEC.read_bytes())["node"]["address"])  # importing NodeSpec is slow
         socket.create_server((own, 0), family=socket.AF_INET6 if ":" in own else socket.AF_INET).close()
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, LookupError, TypeError):
         pass
     except OSError as error:
         if error.errno == errno.EADDRNOTAVAIL:
