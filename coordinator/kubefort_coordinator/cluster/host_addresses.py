@@ -18,6 +18,7 @@ from kubefort.config import validation
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry
+from kubefort.model.removed_flags import in_version
 from kubefort.model.status import Facts
 from msgspec.structs import replace
 
@@ -134,7 +135,7 @@ def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluste
 
 
 def _errors(cluster: Cluster, hosts: Sequence[HostRecord]) -> list[str]:
-    found = validation.validate(cluster, [HostEntry(host.name, host.role, host.address) for host in hosts])
+    found = validation.validate(in_version(cluster), [HostEntry(host.name, host.role, host.address) for host in hosts])
     # `_conflicts` names the hosts that share an address. Here they would be only numbers.
     return [str(each) for each in found if each.severity == "error" and not each.path.startswith("hosts[")]
 

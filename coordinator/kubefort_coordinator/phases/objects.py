@@ -27,7 +27,7 @@ class ApplyObjects(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
-        cluster = in_version(cluster, cluster.kubernetes_version)
+        cluster = in_version(cluster)
         control_planes = coordinator.hosts.control_planes()
         if not control_planes:  # a forced reset of the last one can overlap with this operation
             raise Refused("the cluster has no control-plane host", "run `kfctl nodes` to see the hosts")

@@ -85,7 +85,7 @@ def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Finding]:
 
 def host_errors(cluster: Cluster, role: str, own: HostKubelet) -> list[str]:
     """Return the errors in the kubelet settings of a host: the cluster's, with its own laid over them."""
-    settings = in_version(kubelet.for_host(cluster, own), cluster.kubernetes_version)
+    settings = in_version(kubelet.for_host(cluster, own))
     found = _kubelet(settings, on_worker=role == WORKER)
     return [f"kubelet.{each.path}: {each.message}" for each in found if each.severity == "error"]
 

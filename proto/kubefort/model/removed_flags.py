@@ -206,8 +206,9 @@ REMOVED_VALUES: Mapping[str, Mapping[str, int]] = {
 }
 
 
-def in_version(cluster: Cluster, version: str) -> Cluster:
-    """Return the cluster at `version`, without the extra arguments that this version has removed."""
+def in_version(cluster: Cluster, version: str = "") -> Cluster:
+    """Return the cluster at `version` (default: its own), without the extra arguments that this version has removed."""
+    version = version or cluster.kubernetes_version
     minor = parse(version).minor
     components = {name: _known(name, settings, minor) for name, settings in cluster.components.items()}
     documents = {"kubelet": _known_gates(cluster.kubelet, minor), "kube_proxy": _known_gates(cluster.kube_proxy, minor)}

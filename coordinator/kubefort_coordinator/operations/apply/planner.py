@@ -54,13 +54,16 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     from kubefort.config import addon_files, loader
 
     from kubefort_coordinator.operations.apply.diff import changes
-    from kubefort_coordinator.operations.apply.view import with_secrets
+    from kubefort_coordinator.operations.apply.view import in_effect, with_secrets
 
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
     file = host_files.with_sources(with_secrets(file, coordinator), lambda source: arguments.stored.get(source, source))
     named = loader.explicit_settings(arguments.content, arguments.name)
-    found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
+    effective, hosts = in_effect(cluster, coordinator.hosts.members())
+    found = changes(effective, coordinator.store_kind, hosts, file, named)
+    if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
+        found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
     wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
     lines, step = addons.changes(coordinator, wanted)

@@ -15,8 +15,9 @@ import msgspec
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput
 from kubefort.model import host_files
-from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
 from kubefort.model.document import Document, Object
+from kubefort.model.removed_flags import in_version
 from kubefort.redaction.settings import is_secret
 from msgspec.structs import fields, replace
 
@@ -54,10 +55,22 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
     return msgspec.convert(_with_strings(data, value), ClusterFile)
 
 
+def in_effect(cluster: Cluster, members: list[HostRecord]) -> tuple[Cluster, list[HostRecord]]:
+    """Return the records without the flags and feature gates that an upgrade has dropped, and keeps for a rollback."""
+
+    def known(own: HostKubelet) -> HostKubelet:
+        alone = Cluster("", kubelet=own.fields, components={"kubelet": ComponentSettings(extra_args=own.flags)})
+        alone = in_version(alone, cluster.kubernetes_version)
+        return HostKubelet(alone.kubelet, alone.component("kubelet").extra_args)
+
+    hosts = [each if each.kubelet == HostKubelet() else replace(each, kubelet=known(each.kubelet)) for each in members]
+    return in_version(cluster), hosts
+
+
 def _with_references(coordinator: Coordinator) -> tuple[Object, dict[str, str]]:
     """Return the cluster.yaml, and reference → secret."""
     cluster = replace(coordinator.records.require_bootstrapped_cluster().cluster, store=coordinator.store_kind)
-    data, secrets = _described(cluster, coordinator.hosts.members()), dict[str, str]()
+    data, secrets = _described(*in_effect(cluster, coordinator.hosts.members())), dict[str, str]()
     # Every coordinator and every backup has the first version of this key, also after a rotation.
     key = hmac.digest(coordinator.pki.secret("pki/sa.key"), b"references in cluster.yaml", "sha256")
 

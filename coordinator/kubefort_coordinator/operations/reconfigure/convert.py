@@ -14,6 +14,7 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import control_plane_of
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.operation import ConvertArguments, NodeChange
+from kubefort.model.removed_flags import in_version
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch
@@ -109,7 +110,7 @@ def check(arguments: ConvertArguments, coordinator: Coordinator) -> None:
             f"choose from {', '.join(running)}",
         )
     wanted = with_run_modes(record.cluster, dict.fromkeys(arguments.components, arguments.to))
-    if problems := [str(each) for each in validate(wanted) if each.severity == "error"]:
+    if problems := [str(each) for each in validate(in_version(wanted)) if each.severity == "error"]:
         raise InvalidInput("; ".join(problems), "fix these settings first, or choose another run mode")
     rollout.check(arguments, coordinator)
     if arguments.to == "docker":

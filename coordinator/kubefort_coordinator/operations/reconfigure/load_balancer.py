@@ -25,6 +25,7 @@ from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, canonical, host_port,
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
 from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import BalancerKind, VipKey
 from kubefort.system import tls
 from kubefort.system.retry import within
@@ -115,7 +116,7 @@ def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("an external load balancer requires an endpoint", "pass --endpoint HOST:PORT")
     changed = requested(coordinator, arguments)
     planes = [host.address for host in coordinator.hosts.control_planes()]
-    found = (*validate(changed), *address_problems(changed, planes))
+    found = (*validate(in_version(changed)), *address_problems(changed, planes))
     problems = [str(each) for each in found if each.severity == "error"] or [*_conflicts(coordinator, changed)]
     if problems:
         raise InvalidInput("; ".join(problems), _FIX)

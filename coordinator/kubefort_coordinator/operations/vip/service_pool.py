@@ -10,6 +10,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
+from kubefort.model.removed_flags import in_version
 from kubefort.model.service_addresses import in_pool
 from msgspec.structs import replace
 
@@ -54,7 +55,7 @@ def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Clust
 
 def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput if the pool is invalid, or gains an address that a host has."""
-    found = (each for each in validate(_changed(arguments, coordinator)) if each.severity == "error")
+    found = (each for each in validate(in_version(_changed(arguments, coordinator))) if each.severity == "error")
     if errors := [str(each) for each in found if each.path.startswith("serviceLoadBalancer")]:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command; nothing was changed")
     old = coordinator.records.require_cluster().cluster.service_load_balancer

@@ -46,7 +46,7 @@ def addon_objects(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Objec
     """Return the objects of the enabled add-ons in `install` order. Raises InvalidInput like `cluster_objects`."""
     _require_endpoint(cluster)
     table = rules(parse(cluster.kubernetes_version))
-    cluster = in_version(cluster, cluster.kubernetes_version)
+    cluster = in_version(cluster)
     return [
         *(kube_proxy(cluster, table, artifacts) if proxy_mode(cluster) != "none" else ()),
         *(coredns(cluster, table, artifacts) if cluster.dns != "none" else ()),

@@ -14,7 +14,7 @@ from kfctl.actions.validate import validate
 from kubefort.config import addon_files, fields, kubectl_yaml, loader
 from kubefort.errors import InvalidInput
 from kubefort.model import host_files
-from kubefort.model.cluster import SETTINGS, Cluster, HostEntry
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
 from kubefort.model.operation import ApplyArguments, ConfigureArguments
 from kubefort.model.status import Facts
 from kubefort_coordinator.cluster import stored_files
@@ -225,6 +225,27 @@ async def test_the_view_has_the_setting_and_changes_nothing(
     assert (file.cluster(), file.hosts) == (cluster, msgspec.convert(HOSTS, tuple[HostEntry, ...]))
     steps = plan(coordinator, data)
     assert (steps.operations, steps.differences) == ((), ())
+
+
+async def test_the_view_leaves_out_what_an_upgrade_dropped(coordinator: Coordinator, tmp_path: Path) -> None:
+    gates: dict[str, object] = {"featureGates": {"CSIMigration": True}}
+    flags = ComponentSettings(extra_args={"insecure-port": "0", "v": "2"})
+    create(coordinator)
+    cluster = coordinator.records.require_cluster().cluster
+    cluster = msgspec.structs.replace(cluster, kubelet=gates, components={"kube-apiserver": flags})
+    coordinator.publisher.update_cluster(cluster=cluster)
+    coordinator.publisher.update_host(HOSTS[0]["name"], kubelet=HostKubelet(gates))
+
+    data, path = view.of_cluster(coordinator), tmp_path / "view.yaml"
+    path.write_text(kubectl_yaml.dump(data))
+    await validate(path, None)
+    assert plan(coordinator, data).operations == ()
+    ((_, step),) = plan(coordinator, data | {"profiling": not cluster.profiling}).operations
+    assert isinstance(step, ConfigureArguments)
+    assert step.components["kube-apiserver"].extra_args == {"v": "2"}
+    assert [kind for kind, _ in plan(coordinator, data | {"vip": {"address": "10.0.0.9"}}).operations] == [
+        "load-balancer"
+    ]
 
 
 def test_ordinary_values_are_shown_next_to_references(coordinator: Coordinator) -> None:
