@@ -58,7 +58,7 @@ def _read_node(host: Host, spec: NodeSpec) -> Any:
     context.load_cert_chain(host.resolve(KUBELET_PEM))
     server = api_server(Context(spec, facts.HostFacts())).removeprefix("https://")
     with contextlib.closing(http.client.HTTPSConnection(server, timeout=TIMEOUT_S, context=context)) as connection:
-        connection.request("GET", f"/api/v1/nodes/{spec.node.name}")
+        connection.request("GET", f"/api/v1/nodes/{spec.node.name}?resourceVersion=0")  # from the cache, not from etcd
         return json.loads(connection.getresponse().read(MAX_NODE_BYTES))
 
 
@@ -67,7 +67,7 @@ def follow(host: Host, held: NodeSpec | None, new: NodeSpec) -> bool:
 
     Call it before the spec is stored, so that a crash repeats it.
     """
-    if held is None or new.generation <= held.generation:
+    if held is None or new.generation <= held.generation or new.term < held.term:
         return False
     before = {node.name: node.address for node in (held.node, *held.peers)}
     moved = {

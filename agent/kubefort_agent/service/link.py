@@ -42,6 +42,8 @@ STATUS_INTERVAL_S = 10.0
 STABLE_AFTER_S = 30.0
 """After a stream has lasted this many seconds, the reconnect backoff is reset."""
 TIMEOUT = 30.0
+LOOKUP_SPREADS = 10
+"""Slows down lookups of the coordinator's address, so that a large fleet without one does not flood the API server."""
 """Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
 
 _log = log.get("link")
@@ -134,6 +136,8 @@ class Link:
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._health, self._follow, self._routes = health, follow, routes
         self._secrets, self._announced = secrets, announced
+        self._found: tuple[str, ...] = ()
+        self._next_lookup = 0.0
         self._routes_applied: int | None = None
         self._stub: FleetServiceAsyncStub | None = None
         self._last, self._last_contact = "", time.monotonic()
@@ -179,7 +183,10 @@ class Link:
             elif self._replicas():
                 known = {}
             if self._announced is not None and time.monotonic() - self._last_contact > TIMEOUT:
-                known |= dict.fromkeys(await self._announced())
+                if time.monotonic() >= self._next_lookup:
+                    self._found = await self._announced()
+                    self._next_lookup = time.monotonic() + LOOKUP_SPREADS * self._pace.spread_s
+                known |= dict.fromkeys(self._found)
             known = dict.fromkeys(filter(None, (self._replicas(), *known)))
         except (KubefortError, OSError) as error:
             _log.error("cannot determine the coordinator's address", error=str(error))

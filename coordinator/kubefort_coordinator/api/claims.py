@@ -91,6 +91,8 @@ def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -
     owners += [(each.address, each.name) for each in record.expected if each.address and not records.host(each.name)]
     for other in records.similar_hosts(host.name, host.address, host.facts):
         owners += [(other.address, other.name), (second_address(cluster, other) or "", other.name)]
+    for other in records.control_plane_hosts():  # etcd may still list the member there
+        owners += [(each, other.name) for each in other.previous_addresses]
     own = {canonical(each) for each in (host.address, second_address(cluster, host)) if each}
     owners += [(each, "serviceLoadBalancer") for each in own if in_pool(cluster.service_load_balancer, each)]
     for address, owner in owners:

@@ -123,13 +123,17 @@ def settings_after(coordinator: Coordinator, moved: Sequence[HostRecord]) -> Clu
     return next((each for each in changed if each != cluster), cluster)
 
 
-def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> None:
+def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str] = ()) -> None:
     """Raise Refused unless the cluster works with these records of `at`, and with the settings `cluster`."""
     before = {host.name: host for host in coordinator.records.hosts()}
     after = before | {host.name: host for host in moved}
-    known = {*_errors(coordinator.records.require_cluster().cluster, [*before.values()])}
-    invalid = (each for each in _errors(cluster, [*after.values()]) if each not in known)
-    problems = chain(invalid, _conflicts(coordinator, moved, cluster, after), _unreachable(coordinator, moved, cluster))
+    current, names = coordinator.records.require_cluster().cluster, [*before]
+    if cluster == current:  # the other workers cannot cause a new error, and there may be thousands
+        names = [*{host.name: None for host in (*coordinator.records.control_plane_hosts(), *moved)}]
+    known = {*_errors(current, [before[name] for name in names])}
+    invalid = (each for each in _errors(cluster, [after[name] for name in names]) if each not in known)
+    unreachable = _unreachable(coordinator, moved, cluster, skipped)
+    problems = chain(invalid, _conflicts(coordinator, moved, cluster, after), unreachable)
     if problem := next(problems, ""):
         raise Refused(f"cannot change the addresses: {problem}", "fix the cause and re-run the command")
 
@@ -167,16 +171,28 @@ def _conflicts(
             yield f"the kubelet flag node-ip of {host.name} is {old.address}; remove it with `kfctl apply` first"
 
 
-def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> Iterator[str]:
+def _unreachable(
+    coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str] = ()
+) -> Iterator[str]:
     """Yield the addresses that cannot be the next hop of a pod route, because another host is on another subnet."""
-    names = {host.name for host in moved}
+    new = {host.name: host.address for host in moved}
     hosts = (*coordinator.hosts.control_planes(), *coordinator.hosts.members())[:WITNESSES]
     for witness in hosts if cluster.pod_network == "routed" else ():
         facts = reported(coordinator, witness.name)
-        if facts is not None and facts.networks and (witness.name in names or not is_lost(coordinator, witness)):
+        # A host that is on none of its own subnets has lost its address, or reaches the others by on-link routes.
+        if facts is not None and network_of(new.get(witness.name, witness.address), facts.networks):
+            is_away = witness.left_behind or witness.name in skipped or is_lost(coordinator, witness)
+            if is_away and witness.name not in new:
+                continue
             for host in moved:
                 if host.name != witness.name and not network_of(host.address, facts.networks):
                     yield f"{host.address} is on no subnet of {witness.name}, which `podNetwork: routed` requires"
+
+
+def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether a host reports its address, and the other hosts can use it as the next hop of a route."""
+    facts, cluster = reported(coordinator, host.name), coordinator.records.require_cluster().cluster
+    return facts is not None and host.address in facts.addresses and not any(_unreachable(coordinator, [host], cluster))
 
 
 def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
@@ -191,6 +207,14 @@ def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
         )
 
 
+def _runs_coordinator(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether a host with the coordinator's address is its host. A worker can enrol with any address."""
+    is_local = (
+        connects_locally(coordinator, host.name) or coordinator.sessions.session(host.name).source == host.address
+    )
+    return host.role == CONTROL_PLANE or is_local
+
+
 def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> None:
     """Write the records of `at` and the settings, after `check`. The coordinator's address follows its host."""
     records, urls = coordinator.records, {host.name: peer_url(host) for host in moved}
@@ -202,7 +226,7 @@ def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster
             if host.address != old.address:
                 message = f"the address of {host.name} changed from {old.address} to {host.address}"
                 coordinator.events.record(host.name, "AddressChanged", message)
-                if old.address == own:
+                if old.address == own and _runs_coordinator(coordinator, old):
                     records.put_settings(Settings(host.address, moved=True))
                 if host.etcd is not None:  # it restarts anyway; other members keep their flags, which etcd ignores
                     members = tuple((name, urls.get(name, url)) for name, url in host.etcd.initial_cluster)

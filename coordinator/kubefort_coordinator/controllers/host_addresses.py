@@ -11,6 +11,7 @@ import contextlib
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.access import AuditEntry
+from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.system import log
 
 from kubefort_coordinator.clients.kubernetes.client import ApiError
@@ -24,6 +25,8 @@ LOG = log.get("addresses")
 POLL_INTERVAL_S = 5.0
 CONFIRM_S = 20.0
 """Seconds for which the evidence must last, to rule out a network that is still being configured."""
+FOLLOWED_PER_STEP = 10
+"""Each takes time in proportion to the fleet, and after a power loss every host may have a new address."""
 
 
 async def run(coordinator: Coordinator) -> None:
@@ -45,12 +48,15 @@ async def step(coordinator: Coordinator) -> None:
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped or record.unconfirmed:
         return
+    due = []
     for host in coordinator.hosts.members():
         address = host_addresses.evident(coordinator, host)
-        if coordinator.timers.elapsed("new-address", host.name, active=bool(address)) >= CONFIRM_S:
-            _follow(coordinator, host, address)
-        elif host.left_behind and (facts := host_addresses.reported(coordinator, host.name)):
-            coordinator.publisher.update_host(host.name, left_behind=host.address not in facts.addresses)
+        if (waited := coordinator.timers.elapsed("new-address", host.name, active=bool(address))) >= CONFIRM_S:
+            due.append((host.role != CONTROL_PLANE, -waited, host.name, address))
+        elif host.left_behind and host_addresses.is_routable(coordinator, host):
+            coordinator.publisher.update_host(host.name, left_behind=False)
+    for *_, name, address in sorted(due)[:FOLLOWED_PER_STEP]:
+        _follow(coordinator, coordinator.records.require_host(name), address)
     if any(has_left(coordinator, host) for host in coordinator.records.hosts()):
         await announce(coordinator)
 

@@ -74,13 +74,20 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
     return cluster
 
 
+def _missing(arguments: RelocateArguments, coordinator: Coordinator) -> str:
+    hosts = _included(arguments, coordinator)
+    absent = [host.name for host in hosts if host_addresses.reported(coordinator, host.name) is None]
+    how = f"run `kfctl reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
+    return f"{format_names(absent)} to connect: {how}" if absent else ""
+
+
 def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _Plan:
     """Plan with the hosts that are connected now. Raises InvalidInput or Refused if the result cannot work."""
-    moved, absent, unclear = [], [], []
+    moved, unclear = [], []
     for host in _included(arguments, coordinator):
         if host_addresses.reported(coordinator, host.name) is None:
-            absent.append(host.name)
-        elif not (address := _new_address(arguments, coordinator, host)):
+            continue
+        if not (address := _new_address(arguments, coordinator, host)):
             unclear.append(host.name)
         elif (record := host_addresses.at(coordinator, host, address)) != host:
             moved.append(record)
@@ -92,16 +99,17 @@ def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _Plan:
             f"re-run the command with --host-address {unclear[0]}=ADDRESS",
         )
     cluster = _settings(arguments, host_addresses.settings_after(coordinator, moved))
-    if absent:  # a host that is still missing may free an address, so only the settings can be checked
+    if missing := _missing(
+        arguments, coordinator
+    ):  # a host that is still missing may free an address, so only the settings can be checked
         host_addresses.check(coordinator, (), cluster)
-        how = f"run `kfctl reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
-        return _Plan(moved, cluster, f"{format_names(absent)} to connect: {how}")
+        return _Plan(moved, cluster, missing)
     if not moved and cluster != coordinator.records.require_cluster().cluster:
         raise Refused(
             "no host has a new address, so the cluster is not being relocated",
             "run `kfctl apply -f cluster.yaml`, which changes these settings without downtime",
         )
-    host_addresses.check(coordinator, moved, cluster)
+    host_addresses.check(coordinator, moved, cluster, arguments.skipped)
     return _Plan(moved, cluster, "")
 
 
@@ -126,9 +134,9 @@ class SwitchAddresses(Phase):
         return "Wait for the hosts, and switch to their new addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        if missing := _missing(self.arguments, coordinator):  # this runs whenever a host connects, so do not plan yet
+            return Wait(missing)
         plan = _plan(self.arguments, coordinator)
-        if plan.missing:
-            return Wait(plan.missing)
         with coordinator.publisher.transaction():
             host_addresses.move(coordinator, plan.moved, plan.cluster)
             if plan.moved:  # an interrupted change of the virtual IP may have left addresses of the old network

@@ -6,11 +6,13 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from kubefort.errors import Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import OperationState, RelocateArguments, SetAddressArguments
 from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort_coordinator.api import claims
 from kubefort_coordinator.cluster import host_addresses
 from kubefort_coordinator.controllers import host_addresses as controller
 from kubefort_coordinator.state.records import Settings
@@ -178,6 +180,57 @@ async def test_nothing_is_followed_without_evidence(
     await boot(running, "w-1", *own, network=network, source=source)
     await follow(running)
     assert addresses(running)[3] == "192.0.2.4"
+
+
+async def test_each_step_follows_few_hosts_and_refused_ones_do_not_starve_the_rest(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(controller, "FOLLOWED_PER_STEP", 1)
+    await boot(running, "cp-2", "192.0.2.3")
+    await boot(running, "w-1", "192.0.2.50")
+    await follow(running)
+    assert addresses(running)[3] == "192.0.2.4"
+    await controller.step(running.world.coordinator)
+    assert addresses(running)[1:] == ["192.0.2.2", "192.0.2.3", "192.0.2.50"]
+
+
+@pytest.mark.parametrize(("source", "expected"), [("192.0.2.50", "192.0.2.4"), ("127.0.0.1", "192.0.2.50")])
+async def test_worker_takes_the_coordinators_address_along_only_if_it_runs_it(
+    running: Running, source: str, expected: str
+) -> None:
+    records = running.world.coordinator.records
+    records.put_settings(Settings("192.0.2.4"))
+    await boot(running, "w-1", "192.0.2.50", source=source)
+    await follow(running)
+    assert (addresses(running)[3], records.settings().address) == ("192.0.2.50", expected)
+
+
+async def test_no_host_enrols_with_an_address_that_etcd_may_still_list(running: Running) -> None:
+    coordinator = running.world.coordinator
+    coordinator.publisher.update_host("cp-2", previous_addresses=("192.0.2.42",))
+    new = replace(coordinator.records.require_host("cp-3"), name="cp-4", address="192.0.2.42")
+    with pytest.raises(Refused, match="cp-2"):
+        claims.check_addresses(coordinator.records.require_cluster(), new, coordinator.records)
+
+
+async def test_host_with_on_link_routes_does_not_veto_an_address(running: Running) -> None:
+    await boot(running, "cp-3", "192.0.2.3", network="172.17.0.0/16")
+    await boot(running, "w-1", "192.0.2.50")
+    await follow(running)
+    assert addresses(running)[3] == "192.0.2.50"
+
+
+async def test_skipped_host_gets_no_routes_while_it_connects_from_the_old_network(running: Running) -> None:
+    coordinator = running.world.coordinator
+    for last, name in enumerate(CONTROL_PLANES, 1):
+        await boot(running, name, f"198.51.100.{last}", network=NEW)
+    state = await running.end((await running.start("relocate", RelocateArguments("198.51.100.1", skipped=("w-1",)))).id)
+    assert (state.status, state.error) == ("succeeded", "")
+    await follow(running)
+    assert "192.0.2.4" not in coordinator.routes.table.routes.values()
+    coordinator.publisher.update_host("cp-3", left_behind=True)  # as if it had been skipped, but needed no new address
+    await follow(running)
+    assert "198.51.100.3" in coordinator.routes.table.routes.values()
 
 
 async def test_disconnected_hosts_find_the_coordinators_new_address_on_their_nodes(running: Running) -> None:

@@ -9,6 +9,7 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort.system import files, paths
 from kubefort_agent.host import Host, facts
 from kubefort_agent.service import coordinator_address
+from msgspec.structs import replace
 
 
 def spec(generation: int, plane: str, own: str = "10.0.0.9") -> NodeSpec:
@@ -31,6 +32,7 @@ def test_saved_addresses_follow_the_coordinators_host(
     files.write(host.path(paths.AGENT_CONFIG), json.dumps({"coordinator": before.split(",")}))
     files.write(host.path(paths.OPERATOR_CONFIG), json.dumps({"address": before}), 0o600)
     assert not coordinator_address.follow(host, spec(2, old), spec(1, new))
+    assert not coordinator_address.follow(host, replace(spec(1, old), term=9), spec(2, new))
     assert coordinator_address.follow(host, spec(1, old), spec(2, new)) == (before != after)
     assert coordinator_address.known(host, None) == tuple(after.split(","))
     assert json.loads(host.path(paths.OPERATOR_CONFIG).read_text()) == {"address": after}

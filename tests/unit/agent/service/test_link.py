@@ -23,6 +23,7 @@ from kubefort_agent.service import link as link_module
 from kubefort_agent.service.agent import control_planes
 from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.link import Link
+from kubefort_agent.service.pace import Pace
 
 from tests.support.agent.specs import W1, make_spec
 
@@ -345,6 +346,28 @@ async def test_restored_coordinator_is_found_on_a_control_plane_host(
         assert await within(60, service.received.get()) == (7, 3)
     finally:
         task.cancel()
+
+
+@pytest.mark.parametrize(("spread_s", "expected"), [(0.0, 2), (100.0, 1)])
+async def test_large_fleet_rarely_looks_up_the_coordinator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spread_s: float, expected: int
+) -> None:
+    lookups, tried, pace = list[None](), list[str](), Pace()
+    pace.spread_s = spread_s
+
+    async def announced() -> tuple[str, ...]:
+        lookups.append(None)
+        return ("10.0.0.5:7444",)
+
+    async def stream(address: str) -> None:
+        tried.append(address)
+
+    monkeypatch.setattr("kubefort_agent.service.link.TIMEOUT", -1.0)
+    link = Link(tuple, tmp_path, Report("n1"), lambda _: None, lambda: HELD, no_log, pace=pace, announced=announced)
+    monkeypatch.setattr(link, "_stream", stream)
+    await link._try_addresses()
+    await link._try_addresses()
+    assert (len(lookups), tried) == (expected, ["10.0.0.5:7444"] * 2)
 
 
 def test_fallback_addresses_are_the_control_plane_hosts() -> None:
