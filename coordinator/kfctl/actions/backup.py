@@ -35,22 +35,22 @@ async def save(file: Path, recipients: tuple[str, ...], dry_run: bool, output: O
 
 
 def secret_to_decrypt(identity: Path | None) -> str:
-    """Return the private key in the file `identity`, or else the passphrase."""
+    """Return the private keys in the file `identity`, or else the passphrase."""
     return _key(identity) if identity is not None else _passphrase(new=False)
 
 
 def _passphrase(*, new: bool) -> str:
-    known = os.environ.get("KUBEFORT_PASSPHRASE")
+    known = os.environ.get("KUBEFORT_PASSPHRASE", "").partition("\n")[0]  # the coordinator reads one line
     return known or str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True))
 
 
 def _key(file: Path) -> str:
-    """Return the private key from an `age-keygen` file, skipping its comments."""
+    """Return the private keys from an `age-keygen` file, skipping its comments."""
     try:
-        lines = file.read_text().splitlines()
+        lines = file.read_text(errors="replace").splitlines()
     except OSError as error:
         raise InvalidInput(f"cannot read {file}: {error.strerror}", "pass the file that `age-keygen` wrote") from error
-    key = next((line for line in lines if line.startswith("AGE-SECRET-KEY-")), "")
+    key = " ".join(line.strip() for line in lines if line.startswith("AGE-SECRET-KEY-"))
     if not key:
         raise InvalidInput(f"{file} has no AGE-SECRET-KEY- line", "pass the file that `age-keygen` wrote")
     return key

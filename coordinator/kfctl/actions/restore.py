@@ -65,7 +65,8 @@ def restore(
     ):
         plan = _earlier(options)
         if plan is not None and plan.finished:
-            report.result("The cluster is already restored on this host, and was not changed.", status="unchanged")
+            text = "The cluster is already restored on this host, and was not changed."
+            report.result(f"{text} To roll its data back, see `kfctl etcd restore`.", status="unchanged")
             return
         if plan is not None and dry_run:
             report.result("Dry run. The unfinished restore on this host would continue.", status="dry-run")

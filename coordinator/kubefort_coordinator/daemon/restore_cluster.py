@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kubefort.config.validation import validate
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.kubeadm.addresses import canonical, endpoint, host_port, split_endpoint
 from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model import document
@@ -37,6 +37,7 @@ from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.ha.confirm_restore import operators_with_access
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state.records import HostRecord, LabelsAndTaints, Settings, SnapshotRecord
+from kubefort_coordinator.util.disk_space import require_disk_space
 from kubefort_coordinator.util.text import format_names
 
 PAUSE_S = 7 * 86400.0
@@ -53,12 +54,18 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
     name = request.source
     if request.source.startswith("s3://"):
         file, name = download, await snapshots_s3.download_backup(request.source, request.s3_endpoint, download)
-    contents = backup_file.read_state(file, secret)
+    try:
+        contents = backup_file.read_state(file, secret)
+    except InvalidInput as error:  # the operator does not know the path of a download
+        raise InvalidInput(error.message.replace(str(file), name), error.hint) from error
+    require_disk_space(directory, 3 * sum(map(len, contents.values())), "unpacking the backup")
     old_coordinator = backup.restore(contents, directory, request.facts.address)
     with contextlib.closing(Coordinator(directory)) as coordinator:
         old = coordinator.records.require_bootstrapped_cluster().cluster
         snapshot = _take_snapshot(coordinator, file, contents.get(backup_file.SNAPSHOT_RECORD))
         files.remove(download)
+        if snapshot is not None:
+            await _require_intact(coordinator, snapshot, name)
         planes = coordinator.records.control_plane_hosts()
         moved = not any(_is_local(request, each.address) for each in planes)
         lost = [each for each in coordinator.records.hosts() if _is_lost(each, request)]
@@ -115,17 +122,31 @@ def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None
     return record
 
 
+async def _require_intact(coordinator: Coordinator, snapshot: SnapshotRecord, name: str) -> None:
+    """Raise InvalidInput unless the backup `name` has the etcd data that was saved. This needs no bundle."""
+    try:
+        async with snapshots.decrypted(coordinator, snapshot) as plain:
+            why = "" if files.sha256(plain) == snapshot.data_sha256 else "it is not the one that was saved"
+    except KubefortError as error:
+        why = str(error.__cause__ or error.message)
+    if why:
+        raise InvalidInput(
+            f"the etcd snapshot in {name} is damaged: {why}",
+            "use another copy or an earlier backup (in S3, pass its full URL); nothing was changed",
+        )
+
+
 def _is_local(request: RestoreRequest, address: str) -> bool:
     own = ipaddress.ip_address(address.partition("/")[0])
     return any(own in ipaddress.ip_network(each, strict=False) for each in request.networks)
 
 
 def _is_lost(host: HostRecord, request: RestoreRequest) -> bool:
-    """Return whether a host is removed: any but a worker that has joined, and that the new host does not replace."""
+    """Return whether a host is removed: any but a worker that is a full member, and that is not replaced."""
     facts = request.facts
     is_replaced = host.name == facts.hostname or canonical(host.address) == canonical(facts.address)
     is_replaced |= bool(facts.machine_id) and host.facts.machine_id == facts.machine_id
-    return host.role == CONTROL_PLANE or is_replaced or not host.joined
+    return host.role == CONTROL_PLANE or is_replaced or not host.joined or host.leaving or host.stage == "absent"
 
 
 def _settle_operations(coordinator: Coordinator) -> None:
@@ -141,9 +162,15 @@ def _settle_operations(coordinator: Coordinator) -> None:
     planes = (versions[host.name] for host in records.control_plane_hosts())
     version = min(planes, key=lambda each: sort_key(parse(each)), default=record.cluster.kubernetes_version)
     with coordinator.publisher.transaction():
-        for name, own in versions.items():
+        for host in records.hosts():  # no operation is left to withdraw its requests
             coordinator.publisher.update_host(
-                name, version="" if own == version else own, node_upgrade=None, smoke_test=None, self_upgrade=None
+                host.name,
+                version="" if versions[host.name] == version else versions[host.name],
+                node_upgrade=None,
+                smoke_test=None,
+                self_upgrade=None,
+                containerd="",
+                reboot=replace(host.reboot, request=None),
             )
         cluster = replace(record.cluster, kubernetes_version=version)
         coordinator.publisher.update_cluster(
@@ -273,6 +300,9 @@ def _consequences(
         yield f"the API moves from {old.endpoint} to {cluster.endpoint}, so other kubeconfigs must be updated"
     if cluster.service_load_balancer != old.service_load_balancer:
         yield "Services lose any address outside the new pool"
+    if cluster.etcd_snapshots.s3 is not None:
+        store = snapshots_s3.bucket(coordinator)
+        yield f"new snapshots go to {store}, and expire the ones there; if this is only a test, block access to it"
     if cluster.external_cas:
         yield "the restore waits until you have signed the new host's CSRs; see `kfctl certs csr`"
     if record.rotation is not None:

@@ -61,6 +61,8 @@ def decrypt_file(source: Path, target: Path, key: str) -> None:
 
 def encrypt(content: bytes, secret: str) -> bytes:
     """Encrypt `content` in memory. `secret` is a passphrase or age public keys (age1...) separated by spaces."""
+    if secret.startswith("AGE-SECRET-KEY-"):  # `decrypt` would not take it for a passphrase
+        raise InvalidInput("the passphrase is an age private key", "pass its public key with --recipient")
     if not secret.startswith("age1"):
         return bytes(pyrage.passphrase.encrypt(content, secret))
     try:
@@ -71,20 +73,20 @@ def encrypt(content: bytes, secret: str) -> bytes:
 
 
 def decrypt(content: bytes, secret: str) -> bytes:
-    """Reverse `encrypt` with the passphrase or the private key (AGE-SECRET-KEY-1...). Raises InvalidInput."""
+    """Reverse `encrypt` with the passphrase or private keys (AGE-SECRET-KEY-1...). Raises InvalidInput."""
     tries = 1 if secret.startswith("AGE-SECRET-KEY-") else TRIES
     while True:
         tries -= 1
         try:
             if secret.startswith("AGE-SECRET-KEY-"):
-                return bytes(pyrage.decrypt(content, [pyrage.x25519.Identity.from_str(secret)]))
+                return bytes(pyrage.decrypt(content, _identities(secret)))
             return bytes(pyrage.passphrase.decrypt(content, secret))
         except (pyrage.DecryptError, pyrage.IdentityError) as error:
             if tries and "xcessive work" in str(error):
                 continue
             raise InvalidInput(
                 f"cannot decrypt the backup: {error}",
-                "provide the backup's passphrase, or the private key that matches its age public key",
+                "provide the backup's passphrase, or pass --identity with the private key for its age public key",
             ) from error
 
 

@@ -14,6 +14,7 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import ConfigureArguments
 from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
 from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.spec import RebootSpec
 from kubefort.model.status import Facts
 from kubefort_coordinator.clients.s3 import Bucket
 from kubefort_coordinator.cluster import backup_coverage, backup_file, snapshots
@@ -22,7 +23,8 @@ from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon import backup, restore_cluster
 from kubefort_coordinator.main import setup
 from kubefort_coordinator.operations.registry import OPERATION_TYPES
-from kubefort_coordinator.util import encryption
+from kubefort_coordinator.state.records.documents import RebootState
+from kubefort_coordinator.util import disk_space, encryption
 from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
@@ -178,8 +180,30 @@ async def test_a_damaged_backup_is_refused(cluster: Running, tmp_path: Path, dam
     else:
         content[start + 20] ^= 1
         file.write_bytes(content[: start + 20] if damage == "cut" else content)
-    with pytest.raises(KubefortError):
+    with pytest.raises(InvalidInput, match=f"{file} is damaged"):
+        await prepare(cluster, bundles=())  # a dry run has no bundle, and a real one should not download it first
+
+
+async def test_a_full_disk_is_reported_before_the_backup_is_unpacked(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await back_up(cluster)
+    monkeypatch.setattr(disk_space, "RESERVE_BYTES", 1 << 60)
+    with pytest.raises(KubefortError, match="MiB free"):
         await prepare(cluster)
+    assert not [*(cluster.world.directory / "prepared").iterdir()]
+
+
+async def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup(cluster: Running) -> None:
+    publisher = cluster.world.coordinator.publisher
+    await cluster.end((await cluster.join("w-2", "worker"))[1])
+    publisher.update_host("w-2", leaving=True)
+    reboot = RebootState("updating", RebootSpec(1, "update"))
+    publisher.update_host("w-1", reboot=reboot, containerd="2.2.0")
+    await back_up(cluster)
+    assert (await prepare(cluster)).workers == ("w-1",)
+    spec = Coordinator(cluster.world.directory / "prepared").publisher.spec("w-1")
+    assert (spec.reboot, spec.containerd) == (None, "")
 
 
 async def test_without_etcd_a_backup_warns_and_replaces_no_file(
@@ -224,7 +248,7 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         change(cluster, etcd_snapshots=EtcdSnapshots(s3=store))
         await save()
         assert not scheduler.backup_due(coordinator)
-        with pytest.raises(InvalidInput, match="no coordinator state"):
+        with pytest.raises(InvalidInput, match=r"s3://backups/prod/.* contains no coordinator state"):
             await prepare(cluster, **where)
 
         recipients = (encryption.public_key(encryption.new_key()), PUBLIC)
@@ -243,6 +267,7 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         assert (last.changed, last.missing_keys) == ((), ())
 
         plan = await prepare(cluster, **where)
+        assert any("s3://backups/prod/" in each for each in plan.consequences[1:]), "a test must not expire backups"
         url = plan.consequences[0].rpartition(" ")[2]
         assert (url.endswith(newest), plan.workers) == (True, ("w-1", "w-2"))
         assert (await prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w-1",)

@@ -58,6 +58,9 @@ def test_passphrase_round_trips() -> None:
 def test_only_the_matching_private_key_decrypts() -> None:
     encrypted = encryption.encrypt(b"record", encryption.public_key(KEY))
     assert encryption.decrypt(encrypted, KEY) == b"record"
+    assert encryption.decrypt(encrypted, f"{encryption.new_key()} {KEY}") == b"record"
+    with pytest.raises(InvalidInput, match="private key"):
+        encryption.encrypt(b"record", KEY)
     with pytest.raises(InvalidInput, match="cannot decrypt"):
         encryption.decrypt(encrypted, encryption.new_key())
     with pytest.raises(InvalidInput, match="age1nonsense"):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl.actions import bundles, restore
+from kfctl.actions import backup, bundles, restore
 from kfctl.local import this_host
 from kfctl.main import cli
 from kubefort.model import document
@@ -69,6 +69,13 @@ def test_a_second_run_continues_without_the_backup_or_a_question(started: list[R
     assert run().exit_code == 0
     assert started == [restores.plan(SOURCE)] * 2
     assert (run(source="/other").exit_code, run("--vip=192.0.2.7").exit_code, len(started)) == (1, 1, 2)
+
+
+def test_the_secret_is_one_line_with_every_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBEFORT_PASSPHRASE", "from a file\n")
+    (tmp_path / "keys").write_bytes(b"# \xff\nAGE-SECRET-KEY-1A\n# older\nAGE-SECRET-KEY-1B \r\n")
+    assert backup.secret_to_decrypt(None) == "from a file"
+    assert backup.secret_to_decrypt(tmp_path / "keys") == "AGE-SECRET-KEY-1A AGE-SECRET-KEY-1B"
 
 
 def test_a_host_with_a_coordinator_is_refused(started: list[RestorePlan]) -> None:
