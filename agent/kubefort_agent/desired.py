@@ -244,7 +244,8 @@ def _origin(context: Context) -> Iterator[Resource]:
     spec, membership = context.spec, context.spec.etcd
     if membership is not None and membership.token:
         tool = _restore_tool(context) if membership.restore is not None else None
-        yield EtcdOrigin(membership.token, spec.node.name, peer_url(spec.node), membership.restore, tool)
+        url = membership.first_url or peer_url(spec.node)
+        yield EtcdOrigin(membership.token, spec.node.name, url, membership.restore, tool)
 
 
 def _restore_tool(context: Context) -> Path:

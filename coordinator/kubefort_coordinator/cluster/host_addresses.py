@@ -230,7 +230,8 @@ def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster
                     records.put_settings(Settings(host.address, moved=True))
                 if host.etcd is not None:  # it restarts anyway; other members keep their flags, which etcd ignores
                     members = tuple((name, urls.get(name, url)) for name, url in host.etcd.initial_cluster)
-                    host = replace(host, etcd=replace(host.etcd, initial_cluster=members))
+                    first = "" if host.etcd.restore else host.etcd.first_url or peer_url(old)
+                    host = replace(host, etcd=replace(host.etcd, initial_cluster=members, first_url=first))
             records.put_host(host)
         entries = records.require_cluster().expected
         expected = tuple(replace(each, address=each.address and new.get(each.name, each.address)) for each in entries)

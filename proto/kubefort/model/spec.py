@@ -98,12 +98,14 @@ class EtcdMembership(Document, frozen=True):
         initial_cluster: (name, peer URL) pairs, starting with the cluster's first host.
         token: Distinguishes this membership's data from that of an earlier one on the host; "" if there was none.
         restore: The source of the member's data. Set only until the member has been restored.
+        first_url: The peer URL from which the member's ID was derived, if its host has another address now.
     """
 
     initial_cluster: tuple[tuple[str, str], ...]
     initial_cluster_state: Literal["new", "existing"]
     token: str = ""
     restore: EtcdRestore | None = None
+    first_url: str = ""
 
 
 class VipKey(Document, frozen=True):

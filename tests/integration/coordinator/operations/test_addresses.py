@@ -12,6 +12,10 @@ from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import OperationState, RelocateArguments, SetAddressArguments
 from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort_agent import desired
+from kubefort_agent.components.component import Context
+from kubefort_agent.host.facts import HostFacts
+from kubefort_agent.resources import EtcdOrigin
 from kubefort_coordinator.api import claims
 from kubefort_coordinator.cluster import host_addresses
 from kubefort_coordinator.controllers import host_addresses as controller
@@ -231,6 +235,19 @@ async def test_skipped_host_gets_no_routes_while_it_connects_from_the_old_networ
     coordinator.publisher.update_host("cp-3", left_behind=True)  # as if it had been skipped, but needed no new address
     await follow(running)
     assert "198.51.100.3" in coordinator.routes.table.routes.values()
+
+
+async def test_restored_member_is_still_recognized_by_its_id_after_two_moves(running: Running) -> None:
+    coordinator = running.world.coordinator
+    etcd = coordinator.records.require_host("cp-2").etcd
+    assert etcd is not None
+    coordinator.publisher.update_host("cp-2", etcd=replace(etcd, token="restored-1"))
+    for address in ("192.0.2.50", "192.0.2.51"):
+        await boot(running, "cp-2", address)
+        await follow(running)
+    assert addresses(running)[1] == "192.0.2.51"
+    origins = desired._origin(Context(coordinator.publisher.spec("cp-2"), HostFacts()))
+    assert [*origins] == [EtcdOrigin("restored-1", "cp-2", "https://192.0.2.2:2380")]
 
 
 async def test_disconnected_hosts_find_the_coordinators_new_address_on_their_nodes(running: Running) -> None:
