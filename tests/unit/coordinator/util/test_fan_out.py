@@ -13,12 +13,13 @@ NAMES = [f"w{index}" for index in range(200)]
 
 
 async def test_work_and_tasks_are_bounded_and_results_keep_their_order() -> None:
-    running, most, tasks, before = 0, 0, 0, len(asyncio.all_tasks())
+    running, most, tasks = 0, 0, set()
 
     async def work(host: str) -> str:
-        nonlocal running, most, tasks
+        nonlocal running, most
         running += 1
-        most, tasks = max(most, running), max(tasks, len(asyncio.all_tasks()) - before)
+        most = max(most, running)
+        tasks.add(asyncio.current_task())
         for _ in range(int(host[1:]) % 5 + 1):
             await asyncio.sleep(0)
         running -= 1
@@ -26,7 +27,7 @@ async def test_work_and_tasks_are_bounded_and_results_keep_their_order() -> None
 
     answers = await fan_out(NAMES, work, timeout=None, at_once=8)
     assert list(answers.results.items()) == [(name, name.upper()) for name in NAMES]
-    assert (most, tasks, answers.failures, answers.not_asked) == (8, 8, {}, ())
+    assert (most, len(tasks), answers.failures, answers.not_asked) == (8, 8, {}, ())
 
 
 async def test_silent_and_failing_hosts_are_reported_and_the_others_answer() -> None:
