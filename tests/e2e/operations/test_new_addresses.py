@@ -1,4 +1,7 @@
-"""Hosts get new addresses: planned, found at boot, and all at once. The tests share the cluster and run in order."""
+"""Hosts get new addresses: planned, found at boot, and all at once.
+
+The cluster has HAProxy and a host in each run mode. The tests share it and run in order.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
+from tests.support.cluster.run_modes import COMPONENTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -22,6 +26,10 @@ SPEC = "/var/lib/kubefort/spec.json"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
+    hosts = json.loads(operator.cluster_file())["hosts"]
+    for entry, mode in zip(hosts, ("static-pod", "systemd", "docker"), strict=False):
+        entry["runModes"] = dict.fromkeys(COMPONENTS, mode)
+    operator.settings |= {"hosts": hosts, "loadBalancer": "haproxy"}
     operator.build_from_file()
     yield operator
     print(operator.steps.table())
@@ -86,7 +94,7 @@ def test_all_hosts_move_to_another_network(operator: Operator) -> None:
 def test_planned_change_of_the_coordinators_host_fails_no_request(operator: Operator) -> None:
     host, new = operator.first, address(operator, 41)
     assert host.run_coded("kfctl", "node", "set-address", host.name, new, check=False)[0] != 0
-    with Load(operator, name="set-address") as load:
+    with Load(operator, port=8443, name="set-address") as load:
         host.run("sysctl", "net.ipv4.conf.eth0.promote_secondaries=1")
         host.run("ip", "address", "add", f"{new}/24", "dev", "eth0")
         with operator.steps.step("set-address"):

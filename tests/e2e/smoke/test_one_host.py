@@ -57,3 +57,26 @@ def test_the_host_returns_after_a_power_cut(operator: Operator) -> None:
     blackout.heartbeats(operator)
     check_site(operator)
     operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 90)
+
+
+@pytest.mark.slow
+def test_the_host_boots_with_another_address(operator: Operator, lab: Lab) -> None:
+    host = operator.first
+    lab.cut_power()
+    lab.set_address(host, f"{host.address.rpartition('.')[0]}.99")
+    lab.restore_power(wait=True)
+    operator.retry("kubectl follows", lambda: f" {host.address} " in host.run("kubectl", "get", "nodes", "-owide"), 180)
+    check_site(operator)
+    operator.retry("kfctl status is healthy", lambda: host.run("kfctl", "status"), 90)
+
+
+@pytest.mark.slow
+def test_the_host_moves_to_another_network(operator: Operator, lab: Lab) -> None:
+    lab.cut_power()
+    lab.move()
+    lab.restore_power(wait=True)
+    services.configure(operator, 2)
+    operator.kfctl("relocate", f"--service-addresses={operator.service_addresses}", "--yes")
+    assert f" {operator.first.address} " in operator.first.run("kubectl", "get", "nodes", "-owide")
+    check_site(operator)
+    operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 90)
