@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import ssl
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -33,8 +34,10 @@ from kfctl.local import coordinator_setup, kubectl, staging, this_host
 from kfctl.local.enrolment import enrolled
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
-PROBE_S = 2.0
-PORTS = (API_PORT, 2379, paths.FLEET_PORT)
+PROBE_S = 3.0
+EXPIRED = 10
+"""OpenSSL's code for a certificate that has a trusted issuer, but has expired."""
+PORTS = (API_PORT, 2379, paths.ENROLMENT_PORT)
 """The ports of the API server, etcd and the coordinator."""
 
 
@@ -186,7 +189,12 @@ async def _check(plan: RestorePlan) -> None:
 async def _old_control_plane(plan: RestorePlan) -> list[Check]:
     facts = plan.request.facts
     own = {*map(canonical, (facts.address, *facts.addresses))}
-    found = await _listening((each, port) for each in plan.lost if canonical(each) not in own for port in PORTS)
+    # A proxy or another network's machine can accept a connection, so only a certificate of this cluster counts.
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname, tls.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
+    tls.load_verify_locations(cadata=plan.cas)
+    tls.set_alpn_protocols(["h2"])
+    found = await _listening(((each, port) for each in plan.lost if canonical(each) not in own for port in PORTS), tls)
     message = f"the old control plane still responds at {', '.join(found)}; a restore would create a second cluster"
     hint = "power those hosts off, or recover with them: see `kfctl coordinator restore` and `kfctl etcd restore`"
     return [Check("OldControlPlane", "error", message, hint)] if found else []
@@ -200,15 +208,17 @@ async def _external_etcd(cluster: Cluster) -> list[Check]:
     return [Check("ExternalEtcd", "error", message, "start or restore it first; Kubefort does not change it")]
 
 
-async def _listening(targets: Iterable[tuple[str, int]]) -> list[str]:
-    """Return host:port for each target that accepts a TCP connection."""
+async def _listening(targets: Iterable[tuple[str, int]], tls: ssl.SSLContext | None = None) -> list[str]:
+    """Return host:port for each target that accepts a TCP connection and, with `tls`, is trusted."""
 
     async def probe(host: str, port: int) -> str:
         try:
-            _, writer = await within(PROBE_S, asyncio.open_connection(host, port))
+            _, writer = await within(PROBE_S, asyncio.open_connection(host, port, ssl=tls))
+        except ssl.SSLCertVerificationError as error:
+            return host_port(host, port) if error.verify_code == EXPIRED else ""
         except (OSError, TimeoutError):
             return ""
-        writer.close()
+        writer.transport.abort()
         return host_port(host, port)
 
     return list(filter(None, await asyncio.gather(*(probe(*each) for each in targets))))

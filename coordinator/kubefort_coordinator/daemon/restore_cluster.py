@@ -79,7 +79,10 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         notes = (f"the backup is {name}", *_consequences(coordinator, old, snapshot, lost, host))
         addresses = {old_coordinator, *(each.address for each in planes)}
         spec = coordinator.publisher.spec(host.name)
-        plan = RestorePlan(request, tuple(sorted(addresses)), workers, notes, spec, cluster.trusted_keys)
+        ca = coordinator.credentials.ca  # an external etcd may still run at the address of a lost host
+        signers = (ca("kubernetes"), *(() if old.external_etcd else (ca("etcd"),)))
+        cas = "\n".join((coordinator.pki.fleet_bundle, *(each.certificate for each in signers)))
+        plan = RestorePlan(request, tuple(sorted(addresses)), cas, workers, notes, spec, cluster.trusted_keys)
         given = {read_manifest(Path(each)).kubernetes_version for each in request.bundles}
         if missing := {cluster.kubernetes_version, *host.overrides.values()} - given:
             return replace(plan, missing_bundles=tuple(sorted(missing)))

@@ -36,6 +36,7 @@ class RestorePlan(Document, frozen=True):
 
     Attributes:
         lost: The addresses of the former control-plane hosts and of the former coordinator.
+        cas: The certificates (PEM) of the CAs that signed theirs.
         workers: The workers that stay in the cluster.
         consequences: What the operator must know before confirming.
         spec: The host's first spec, for its preflight checks. It has the settings after the restore.
@@ -46,6 +47,7 @@ class RestorePlan(Document, frozen=True):
 
     request: RestoreRequest
     lost: tuple[str, ...]
+    cas: str
     workers: tuple[str, ...]
     consequences: tuple[str, ...]
     spec: NodeSpec

@@ -6,6 +6,10 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.restore import RestorePlan, RestoreRequest
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Facts
+from kubefort.pki import identity
+from kubefort.pki.ca import CertificateAuthority
+
+CA = CertificateAuthority.from_key(identity.new_key(), "kubernetes")
 
 
 def plan(source: str) -> RestorePlan:
@@ -13,4 +17,6 @@ def plan(source: str) -> RestorePlan:
     request = RestoreRequest(source, Facts("new1", "m", "192.0.2.9"))
     spec = NodeSpec(1, Cluster("v1.36.2"), Node("new1", "192.0.2.9", "control-plane"), "enrolled")
     notes = ("all changes made after noon will be lost",)
-    return RestorePlan(request, ("127.0.0.1",), ("w1",), notes, spec, operation="restore-2", steps=("Restore etcd",))
+    return RestorePlan(
+        request, ("127.0.0.1",), CA.certificate, ("w1",), notes, spec, operation="restore-2", steps=("Restore etcd",)
+    )

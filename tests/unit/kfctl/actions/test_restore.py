@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import datetime
 import os
 import socket
+import ssl
+import threading
 from pathlib import Path
 
 import pytest
@@ -13,6 +17,8 @@ from kfctl.local import this_host
 from kfctl.main import cli
 from kubefort.model import document
 from kubefort.model.restore import RestorePlan
+from kubefort.pki import identity
+from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import files, paths
 from msgspec.structs import replace
 
@@ -89,11 +95,25 @@ def test_keys_without_state_are_set_aside(tmp_path: Path) -> None:
     assert (tmp_path / "COORDINATOR.before-restore/ca.key").read_text() == "key"
 
 
-def test_an_old_control_plane_that_responds_stops_the_restore(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("is_own", "days"), [(True, 1.0), (True, -1e-5), (False, 1.0), (False, -1e-5)])
+def test_only_a_server_with_a_certificate_of_the_cluster_stops_the_restore(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_own: bool, days: float
+) -> None:
+    def answer() -> None:
+        with server.accept()[0] as connection, contextlib.suppress(OSError):
+            tls.wrap_socket(connection, server_side=True).close()
+
+    key, tls = identity.new_key(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca = restores.CA if is_own else CertificateAuthority.from_key(identity.new_key(), "kubernetes")
+    signed = ca.sign(identity.new_csr(key, "api"), "api", usages=("server",), lifetime=datetime.timedelta(days))
+    files.write(tmp_path / "server.pem", key + signed)
+    tls.load_cert_chain(tmp_path / "server.pem")
+    monkeypatch.setattr(restore, "PROBE_S", 60.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=answer, daemon=True).start()
         monkeypatch.setattr(restore, "PORTS", (server.getsockname()[1],))
         result = run("--yes")
-    assert (result.exit_code, "[OldControlPlane]" in result.output, is_untouched()) == (1, True, True)
+    assert (result.exit_code, "[OldControlPlane]" in result.output, is_untouched()) == (is_own, is_own, is_own)
 
 
 def test_a_missing_bundle_is_downloaded_and_checked(
