@@ -97,6 +97,7 @@ def test_planned_change_of_the_coordinators_host_fails_no_request(operator: Oper
     with Load(operator, port=8443, name="set-address") as load:
         host.run("sysctl", "net.ipv4.conf.eth0.promote_secondaries=1")
         host.run("ip", "address", "add", f"{new}/24", "dev", "eth0")
+        host.run(*f"ip route change {address(operator, 0)}/24 dev eth0 proto kernel scope link src {new}".split())
         with operator.steps.step("set-address"):
             operator.kfctl("node", "set-address", host.name, new)
         host.run("ip", "address", "del", f"{host.address}/24", "dev", "eth0")
