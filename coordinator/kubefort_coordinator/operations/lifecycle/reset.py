@@ -32,7 +32,7 @@ from kubefort_coordinator.util.text import format_names
 
 ROLLOUTS = (
     *("upgrade", "upgrade-component", "self-upgrade", "convert", "restart", "configure", "load-balancer"),
-    *("renew", "rotate", "rotate-fleet-ca", "store", "reboot", "addons", "repair-addons"),
+    *("renew", "rotate", "rotate-fleet-ca", "store", "reboot", "addons", "repair-addons", "set-address"),
 )
 """The kinds of operation in the rows "upgrade" and "rolling" of the concurrency table."""
 FORCE = "join another control-plane host first, or run `kfctl reset {} --force` to accept the risk"
