@@ -12,11 +12,10 @@ import pytest
 
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster import checks
+from tests.support.cluster import checks, run_modes
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.run_modes import COMPONENTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -26,10 +25,8 @@ SPEC = "/var/lib/kubefort/spec.json"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
-    hosts = json.loads(operator.cluster_file())["hosts"]
-    for entry, mode in zip(hosts, ("static-pod", "systemd", "docker"), strict=False):
-        entry["runModes"] = dict.fromkeys(COMPONENTS, mode)
-    operator.settings |= {"hosts": hosts, "loadBalancer": "haproxy"}
+    run_modes.one_in_each(operator)
+    operator.settings |= {"loadBalancer": "haproxy", "components": {"haproxy": {"runMode": "systemd"}}}
     operator.build_from_file()
     yield operator
     print(operator.steps.table())
