@@ -8,6 +8,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
+from kubefort.model.rollout_defaults import DRAIN_TIMEOUT_S
 from kubefort.model.versions import parse
 from kubefort.system import log
 
@@ -97,7 +98,7 @@ async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSetting
     kubernetes = coordinator.kubernetes()
     pods = await drain.pods_of(kubernetes, name)
     elapsed = coordinator.timers.elapsed("drain", name)
-    no_node = await _lacks_node(coordinator, name, pods) if elapsed >= NO_NODE_TIMEOUT_S / 2 else ""
+    no_node = await _lacks_node(coordinator, name, pods, settings) if elapsed >= NO_NODE_TIMEOUT_S / 2 else ""
     is_futile = coordinator.timers.elapsed("no-node", name, active=bool(no_node)) >= NO_NODE_TIMEOUT_S / 2
     timed_out = is_futile or elapsed >= settings.timeout_s
     if not pods or (timed_out and settings.on_timeout == "ignore"):
@@ -120,15 +121,18 @@ async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSetting
     return _first(waits)
 
 
-async def _lacks_node(coordinator: Coordinator, name: str, pods: list[Object]) -> str:
+async def _lacks_node(coordinator: Coordinator, name: str, pods: list[Object], settings: DrainSettings) -> str:
     """Return why the pods that are left on a node wait for a node that does not exist, or "" if they may not.
 
-    A pod that terminates frees resources, and a node that another drain holds will return.
+    A pod that terminates frees resources, and a node that another drain holds will return. An autoscaler may add a
+    node too, so the scheduler's verdict neither overrides a budget nor shortens a timeout that the operator raised.
     """
     if not pods or any("deletionTimestamp" in pod["metadata"] for pod in pods):
         return ""
     if await is_only_node(coordinator):
         return "the cluster has no other node"
+    if settings.on_timeout != "stop" or settings.timeout_s > DRAIN_TIMEOUT_S:
+        return ""
     reason = await drain.unschedulable_replacement(coordinator.kubernetes(), pods[0])
     others = (host for host in coordinator.records.hosts() if host.name != name)
     return "" if not reason or any(host.cordon and not host.cordon.keep for host in others) else reason

@@ -176,6 +176,8 @@ class FakeKubernetes:
             return [pod for pod in self.addon_pods if fields in ("", f"spec.nodeName={pod['spec'].get('nodeName')}")]
         if kind != "Pod":
             return [each for each in self.listed if each["kind"] == kind]
+        if excluded := {each.partition("!=")[2] for each in fields.split(",") if "!=" in each}:
+            return [pod for pod in self.pods if pod["spec"]["nodeName"] not in excluded]
         return [pod for pod in self.pods if fields == f"spec.nodeName={pod['spec']['nodeName']}"]
 
     async def table(self, kind: str, columns: Sequence[str]) -> Sequence[tuple[str, ...]]:

@@ -81,7 +81,10 @@ async def pods_of(kubernetes: KubernetesClient, node: str) -> list[Object]:
 
 
 async def unschedulable_replacement(kubernetes: KubernetesClient, pod: Object) -> str:
-    """Return why the scheduler finds no node for another pod of this pod's controller, or "" if there is none such."""
+    """Return why the scheduler finds no node for another pod of this pod's controller, or "" if there is none such.
+
+    Also returns "" while a third one is starting on another node, because that may satisfy the budget.
+    """
     owners = pod["metadata"].get("ownerReferences")
     pending = await kubernetes.list("Pod", pod["metadata"]["namespace"], fields="spec.nodeName=") if owners else []
     for other in (each for each in pending if each["metadata"].get("ownerReferences") == owners):
@@ -89,8 +92,22 @@ async def unschedulable_replacement(kubernetes: KubernetesClient, pod: Object) -
         for condition in status.get("conditions") or ():
             if condition.get("reason") == "Unschedulable" and not status.get("nominatedNodeName"):
                 why = quoted("the scheduler says", condition.get("message", ""))
-                return f"no node accepts pod {full_name(other)} {why}"
+                is_starting = await _has_starting_twin(kubernetes, pod, other)
+                return "" if is_starting else f"no node accepts pod {full_name(other)} {why}"
     return ""
+
+
+async def _has_starting_twin(kubernetes: KubernetesClient, pod: Object, other: Object) -> bool:
+    """Return whether a pod with the labels that these two share is on another node than `pod`, and not Ready."""
+    first, second = ((each["metadata"].get("labels") or {}).items() for each in (pod, other))
+    labels = ",".join(f"{key}={value}" for key, value in first & second)
+    elsewhere = f"spec.nodeName!=,spec.nodeName!={pod['spec']['nodeName']}"
+    return any(
+        condition.get("type") == "Ready" and condition.get("status") != "True"
+        for twin in await kubernetes.list("Pod", pod["metadata"]["namespace"], labels=labels, fields=elsewhere)
+        if not _finished(twin) and "deletionTimestamp" not in twin["metadata"]
+        for condition in (twin.get("status") or {}).get("conditions") or ()
+    )
 
 
 async def evict(kubernetes: KubernetesClient, pods: Iterable[Object], oldest: Version) -> list[str]:

@@ -71,8 +71,29 @@ async def test_drain_does_not_wait_for_a_node_that_does_not_exist(blocked: tuple
     with pytest.raises(KubefortError, match=r"shop/twin.*0/4 nodes.*shop/web"):
         await drain_for_a_minute(fleet, DrainSettings(600.0))
     assert WEB in kubernetes.pods
-    assert await drain_for_a_minute(fleet, DrainSettings(600.0, "delete")) == ""
-    assert WEB not in kubernetes.pods
+
+
+@pytest.mark.parametrize(
+    "settings", [DrainSettings(600.0, "delete"), DrainSettings(600.0, "ignore"), DrainSettings(900.0)]
+)
+async def test_the_scheduler_neither_overrides_a_budget_nor_shortens_a_raised_timeout(
+    blocked: tuple[Fleet, FakeKubernetes], settings: DrainSettings
+) -> None:
+    assert await drain_for_a_minute(blocked[0], settings) == "pod shop/web to be evicted (no)"
+
+
+@pytest.mark.parametrize(("ready", "phase"), [("False", "Running"), ("True", "Running"), ("False", "Failed")])
+async def test_drain_waits_for_a_replacement_that_is_starting(
+    blocked: tuple[Fleet, FakeKubernetes], ready: str, phase: str
+) -> None:
+    fleet, kubernetes = blocked
+    status = {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}
+    kubernetes.pods.append({"metadata": WEB["metadata"], "spec": {"nodeName": "cp2"}, "status": status})
+    if (ready, phase) == ("False", "Running"):
+        assert await drain_for_a_minute(fleet, DrainSettings(600.0)) == "pod shop/web to be evicted (no)"
+    else:
+        with pytest.raises(KubefortError, match="no node accepts"):
+            await drain_for_a_minute(fleet, DrainSettings(600.0))
 
 
 @pytest.mark.parametrize("hope", ["another drain ends", "preemption", "the pod is unrelated"])
