@@ -18,12 +18,14 @@ from kubefort.model.concerns import EXPIRES_SOON_S
 from kubefort.model.health import Reason
 from kubefort.model.operation import OperationState
 from kubefort.system.process import run
+from kubefort_coordinator.cluster.fleet_view import FleetView
 from kubefort_coordinator.daemon.metrics import collect
 from kubefort_coordinator.state.records import OperationRecord
 from msgspec.structs import replace
 
 from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.paths import REPOSITORY
+from tests.support.waiting import until
 
 
 async def kfctl(config: Path, command: str) -> Any:
@@ -55,6 +57,8 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
         OperationRecord(OperationState("restart-99", "restart", "Restart", "failed", ()), {}, ("w-1",))
     )
     coordinator.publisher.update_host("w-1", paused_until=time.time() + 600)
+    view = FleetView(coordinator)
+    await until(lambda: all(row.state != "Converging" for row in view.rows()))  # the hosts take the virtual IP
 
     status, doctor, page = await asyncio.gather(kfctl(config, "status"), kfctl(config, "doctor"), dashboard(config))
     scrape = b"".join(await collect.fleet(coordinator)).decode()
