@@ -29,7 +29,7 @@ PACKAGES = (
         "zstd",
     ),
     *("containerd", "runc", "docker.io", "containernetworking-plugins", "haproxy", "nginx-light"),
-    *("etcd-server", "etcd-client", "bash-completion"),
+    *("etcd-server", "etcd-client", "bash-completion", "bird2", "iperf3"),
 )
 ONLY_IN = {"trixie": ("docker-cli",), "bookworm": ()}
 BUILD_OPTIONS = ("force-unsafe-io", *(f"path-exclude=/usr/share/{name}/*" for name in ("doc", "locale", "man")))
