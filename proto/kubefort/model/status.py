@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+import ipaddress
 from typing import Annotated, Literal
 
 from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address, is_network
@@ -166,6 +168,85 @@ class ServiceAddressStatus(AgentReport, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
+class BgpFailure(enum.StrEnum):
+    """Why a BGP session is down. docs/concepts/health.md gives the evidence for each."""
+
+    LOCAL_AS = "LocalASRejected"
+    PEER_AS = "PeerASMismatch"
+    PASSWORD = "PasswordMismatch"
+    NO_ANSWER = "PortNotAnswering"
+    UNREACHABLE = "PeerUnreachable"
+    NOT_ADJACENT = "PeerNotAdjacent"
+    REFUSED = "ConnectionRefused"
+    REJECTED = "PeerRejected"
+    SHUT_DOWN = "PeerShutDown"
+    TIMED_OUT = "SessionTimedOut"
+    OTHER = "Other"
+
+
+class BgpSession(AgentReport, frozen=True):
+    """The session with the BGP peer at the address `peer`.
+
+    Attributes:
+        state: "connecting" until the session is established or a cause of failure is known.
+        failure: Why the session is down, otherwise None. `evidence` is what the host saw.
+        bfd: The state of BFD with the peer, or "" if BFD is off. "starting" has not had enough time to come up.
+        since: The Unix time at which the agent first saw the session established, or not established.
+        exported: The number of routes that the host announces to the peer. `imported` counts those that it accepts.
+    """
+
+    peer: Address
+    state: Literal["established", "connecting", "down"]
+    local_as: int = 0
+    peer_as: int = 0
+    failure: BgpFailure | None = None
+    evidence: Annotated[str, Limit(text=300)] = ""
+    bfd: Literal["", "starting", "up", "down"] = ""
+    since: float = 0.0
+    exported: int = 0
+    imported: int = 0
+
+    @property
+    def established(self) -> bool:
+        return self.state == "established"
+
+
+_Prefixes = Annotated[tuple[str, ...], Limit(items=MAX_POOL + 8, valid=is_network, expected="a CIDR")]
+
+
+class BgpStatus(AgentReport, frozen=True):
+    """What BIRD does on a host. Without sessions and without `unknown`, BIRD is not running or has no peers.
+
+    Attributes:
+        normal: The CIDRs that BIRD exports on at least one established session, with the normal preference. Those
+            with another preference are in `reduced` or `leaving` instead.
+        unknown: BIRD did not answer in time. The other fields are from its last answer.
+    """
+
+    sessions: tuple[BgpSession, ...] = ()
+    normal: _Prefixes = ()
+    reduced: _Prefixes = ()
+    leaving: _Prefixes = ()
+    unknown: bool = False
+
+    @property
+    def established(self) -> tuple[BgpSession, ...]:
+        return tuple(each for each in self.sessions if each.established)
+
+    @property
+    def announced(self) -> tuple[str, ...]:
+        return (*self.normal, *self.reduced, *self.leaving)
+
+    def announces(self, address: str) -> bool:
+        """Return whether the host announces the IP address to a peer, with any preference."""
+        return host_route(address) in self.announced
+
+
+def host_route(address: str) -> str:
+    """Return the CIDR that contains only the IP address."""
+    return str(ipaddress.ip_network(address))
+
+
 class NodeStatus(AgentReport, frozen=True):
     """The state of a host at generation `observed_generation`.
 
@@ -183,6 +264,7 @@ class NodeStatus(AgentReport, frozen=True):
         restore_check: The token of the spec's restore check, once that has passed.
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
         busy: The host is overloaded, which may explain a timeout.
+        bgp: None if the host does not run BGP, or the agent has not asked BIRD yet. It does not affect `healthy`.
     """
 
     observed_generation: int
@@ -206,6 +288,7 @@ class NodeStatus(AgentReport, frozen=True):
     checks: tuple[Check, ...] | None = None
     vip_unknown: bool = False
     busy: bool = False
+    bgp: BgpStatus | None = None
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""
