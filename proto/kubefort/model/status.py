@@ -173,7 +173,7 @@ class BgpFailure(enum.StrEnum):
 
     LOCAL_AS = "LocalASRejected"
     PEER_AS = "PeerASMismatch"
-    PASSWORD = "PasswordMismatch"
+    MD5 = "PasswordMismatch"
     NO_ANSWER = "PortNotAnswering"
     UNREACHABLE = "PeerUnreachable"
     NOT_ADJACENT = "PeerNotAdjacent"
