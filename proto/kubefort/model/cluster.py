@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Annotated, Literal, NamedTuple, get_type_hints
 
 from kubefort.model.addons import POD_NETWORK, Addon
+from kubefort.model.bgp import AddressMode, Bgp
 from kubefort.model.document import Document
 from kubefort.model.rollout_defaults import MAX_UNAVAILABLE, REBOOT_TIMEOUT_S
 from kubefort.model.service_addresses import ServiceLoadBalancer
@@ -132,6 +133,8 @@ class VirtualIP(Document, frozen=True):
     """Advertisement interval in milliseconds: a multiple of 10, from 10 to 40950."""
     transport: Literal["unicast", "multicast"] = "unicast"
     """How advertisements are sent."""
+    mode: AddressMode = "layer2"
+    """With `layer2`, one host holds the address, by VRRP. With `bgp`, every healthy control-plane host announces it."""
 
 
 class Failover(Document, frozen=True):
@@ -420,6 +423,11 @@ class Cluster(Document, frozen=True):
     control_plane_workloads: Annotated[bool, Setting("rollout", public=True, adopt=True)] = False
     """Whether [control-plane hosts run workloads](../tasks/small-clusters.md). If so, their nodes have neither the
     control-plane taint nor the label that excludes them from load balancers."""
+    bgp: Annotated[Bgp | None, Setting("rollout")] = None
+    """BGP sessions with your routers, over which hosts announce addresses.
+
+    Example: {localAS: 65010, peers: [{address: 10.0.0.1, as: 65001, bfd: true}]}
+    """
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:
