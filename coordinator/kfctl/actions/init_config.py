@@ -33,6 +33,8 @@ class InitOptions:
     load_balancer: LoadBalancer | Literal[""] = ""
     service_addresses: tuple[str, ...] = ()
     control_plane_workloads: bool = False
+    node_cidr_mask_size_ipv4: int = 0
+    node_cidr_mask_size_ipv6: int = 0
 
     @property
     def names_cluster(self) -> bool:
@@ -46,6 +48,8 @@ class InitOptions:
             or self.service_subnets
             or self.service_addresses
             or self.control_plane_workloads
+            or self.node_cidr_mask_size_ipv4
+            or self.node_cidr_mask_size_ipv6
         )
 
 
@@ -86,6 +90,11 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     pool = cluster.service_load_balancer
     if options.service_addresses:
         pool = msgspec.structs.replace(pool or ServiceLoadBalancer(()), addresses=options.service_addresses)
+    sizes = cluster.node_cidr_mask_size
+    if options.node_cidr_mask_size_ipv4:
+        sizes = msgspec.structs.replace(sizes, ipv4=options.node_cidr_mask_size_ipv4)
+    if options.node_cidr_mask_size_ipv6:
+        sizes = msgspec.structs.replace(sizes, ipv6=options.node_cidr_mask_size_ipv6)
     cluster = msgspec.structs.replace(
         cluster,
         kubernetes_version=version,
@@ -95,6 +104,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
         pod_subnets=options.pod_subnets or cluster.pod_subnets,
         service_subnets=options.service_subnets or cluster.service_subnets,
         control_plane_workloads=options.control_plane_workloads or cluster.control_plane_workloads,
+        node_cidr_mask_size=sizes,
     )
     found = validate(cluster, file.hosts, new=True)
     errors = [str(problem) for problem in found if problem.severity == "error"]

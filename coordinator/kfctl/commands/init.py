@@ -56,6 +56,18 @@ from kfctl.cli.source_options import Sources, source_options
     help="Directory with a bundle of Kubernetes binaries and images, instead of a download. Can be repeated.",
 )
 @click.option("--pod-network-cidr", metavar="CIDR[,CIDR]", help="IP range for pods. For dual-stack, give two ranges.")
+@click.option(
+    "--node-cidr-mask-size-ipv4",
+    type=click.IntRange(min=1),
+    metavar="BITS",
+    help="Prefix length of each host's IPv4 pod range. Defaults to 24, and cannot be changed later.",
+)
+@click.option(
+    "--node-cidr-mask-size-ipv6",
+    type=click.IntRange(min=1),
+    metavar="BITS",
+    help="Prefix length of each host's IPv6 pod range. Defaults to 64, and cannot be changed later.",
+)
 @click.option("--service-cidr", metavar="CIDR[,CIDR]", help="IP range for Services. For dual-stack, give two ranges.")
 @click.option(
     "--service-addresses",
@@ -82,6 +94,8 @@ def command(
     kubernetes_version: str | None,
     bundle: tuple[Path, ...],
     pod_network_cidr: str | None,
+    node_cidr_mask_size_ipv4: int | None,
+    node_cidr_mask_size_ipv6: int | None,
     service_cidr: str | None,
     service_addresses: str | None,
     control_plane_workloads: bool,
@@ -126,6 +140,8 @@ def command(
         service_subnets=tuple(service_cidr.split(",")) if service_cidr else (),
         service_addresses=tuple(map(str.strip, service_addresses.split(","))) if service_addresses else (),
         control_plane_workloads=control_plane_workloads,
+        node_cidr_mask_size_ipv4=node_cidr_mask_size_ipv4 or 0,
+        node_cidr_mask_size_ipv6=node_cidr_mask_size_ipv6 or 0,
         ignored=ignored,
     )
     run(dry_init(options, output, sources) if dry_run else init(with_bundle(options, sources, output), timeout, output))

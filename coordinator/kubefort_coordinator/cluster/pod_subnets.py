@@ -16,7 +16,7 @@ def capacities(cluster: Cluster) -> dict[str, int]:
     """Return pod subnet → the number of hosts that it holds. The result is empty if nodes get no pod CIDRs."""
     subnets = [ipaddress.ip_network(each) for each in cluster.pod_subnets]
     if cluster.pod_network == "routed":
-        return {str(each): host_capacity(each) for each in subnets}
+        return {str(each): host_capacity(cluster, each) for each in subnets}
     if not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
         return {}
     prefixes = node_prefixes(cluster)

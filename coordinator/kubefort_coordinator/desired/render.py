@@ -54,19 +54,19 @@ def reaches(host: HostRecord, stage: Stage) -> bool:
 
 
 def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
-    """Return host number `index`'s CIDR in each pod subnet: a /24 (IPv4) or /64 (IPv6), smaller in a small subnet.
+    """Return host number `index`'s CIDR in each pod subnet.
 
     Return () if another network plugin assigns pod addresses. Raises InvalidInput if a subnet is exhausted.
     """
     if cluster.pod_network != "routed":
         return ()
-    return tuple(_part(subnet, index) for subnet in cluster.pod_subnets)
+    return tuple(_part(cluster, subnet, index) for subnet in cluster.pod_subnets)
 
 
-def _part(text: str, index: int) -> str:
+def _part(cluster: Cluster, text: str, index: int) -> str:
     subnet = _network(text)
-    prefix = node_prefix(subnet)
-    if index >= (capacity := host_capacity(subnet)):
+    prefix = node_prefix(cluster, subnet)
+    if index >= (capacity := host_capacity(cluster, subnet)):
         raise InvalidInput(
             f"pod subnet {subnet} has no /{prefix} left: it holds {capacity} hosts, and this would be host {index + 1}",
             "remove a host with `kfctl node remove NAME`; podSubnets cannot be changed, so more hosts need a new "

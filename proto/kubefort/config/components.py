@@ -14,7 +14,7 @@ from kubefort.kubeadm import flags, hardening
 from kubefort.kubeadm.flags import ANY_ADDRESS, HOST_ADDRESS, LOOPBACKS, items
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.bounds import is_address
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, flag_values
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, NodeCidrMaskSize, flag_values
 
 Flags = Mapping[str, FlagValue]
 Finding = tuple[str, str]
@@ -305,8 +305,10 @@ def _controller_manager(cluster: Cluster, combined: Flags) -> Iterator[Finding]:
     settings = cluster.component("kube-controller-manager")
     allocates = ("false", *flag_values(combined.get("allocate-node-cidrs")))[-1] not in FALSE
     masks = [flag for flag in _MASKS if settings.flag(flag)]
-    if cluster.pod_network == "routed":
-        reason = "with podNetwork: routed, Kubefort gives each host a /24 (IPv4) or /64 (IPv6)"
+    if masks and cluster.node_cidr_mask_size != NodeCidrMaskSize():
+        yield masks[0], "cannot be combined with nodeCidrMaskSize; remove the flag"
+    elif cluster.pod_network == "routed":
+        reason = "with podNetwork: routed, Kubefort gives each host a pod range of the size in nodeCidrMaskSize"
         usual = _MASKS | {"node-cidr-mask-size": "64" if ":" in "".join(cluster.pod_subnets) else "24"}
         yield from ((flag, f"cannot be changed: {reason}") for flag in masks if settings.flag(flag) != usual[flag])
         if allocates:

@@ -13,7 +13,7 @@ from typing import Any
 from kubefort.config import config_fields
 from kubefort.config.config_fields import Finding
 from kubefort.kubeadm import kubelet
-from kubefort.kubeadm.addresses import node_prefix
+from kubefort.kubeadm.addresses import pod_addresses
 from kubefort.kubeadm.documents import merged, seconds
 from kubefort.kubeadm.flags import items
 from kubefort.kubeadm.names import PORTS, PROXY
@@ -228,19 +228,13 @@ def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) ->
     taken = {0, kubelet.PORT, *proxy_ports(cluster), *(port for ports in PORTS.values() for port in ports)}
     if (port := found.get("healthzPort")) in taken:
         yield Finding("healthzPort", f"{port} must be an unused port: Kubefort checks the kubelet's health there")
-    if (pods := found.get("maxPods", 0)) > _addresses_per_node(cluster):
-        yield Finding("maxPods", f"{pods} is more than the {_addresses_per_node(cluster)} pod addresses of a host")
+    if (pods := found.get("maxPods", 0)) > pod_addresses(cluster):
+        yield Finding("maxPods", f"{pods} is more than the {pod_addresses(cluster)} pod addresses of a host")
     reserves = any(_get(found, path) for path in ("systemReserved.cpu", "kubeReserved.cpu", "reservedSystemCPUs"))
     if found.get("cpuManagerPolicy") == "static" and not (reserves or kubelet.reserved(cluster, 1, 0)):
         yield Finding("cpuManagerPolicy", "static requires a CPU reservation, such as systemReserved.cpu")
     if found.get("tlsCertFile") and cluster.kubelet_serving_certificates == "verified":
         yield Finding("tlsCertFile", "the API server accepts it only if the cluster CA has signed it", "warning")
-
-
-def _addresses_per_node(cluster: Cluster) -> int:
-    """The network, gateway and broadcast addresses are not for pods. Other pod networks have their own rules."""
-    subnets = map(ipaddress.ip_network, cluster.pod_subnets if cluster.pod_network == "routed" else ())
-    return min(((1 << each.max_prefixlen - node_prefix(each)) - 3 for each in subnets), default=2**31)
 
 
 def _is_address(text: str) -> bool:

@@ -41,6 +41,7 @@ from kubefort.system import signatures
 
 MAX_TRUSTED_KEYS = 16
 NODE_PREFIX = {4: 24, 6: 64}
+NODE_PREFIX_LIMITS = {4: (16, 28), 6: (48, 124)}
 _NO_RUN_MODE = {
     "coredns": "runs as a Deployment",
     "kubelet": "always runs as a systemd service",
@@ -122,7 +123,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += _reboot_schedule(cluster.reboot_schedule)
     found += _external(cluster)
     found += pod_problems + service_problems
-    found += _pod_sizes(cluster, pods, len(hosts), layout)
+    found += [*_mask_sizes(cluster)] or _pod_sizes(cluster, pods, len(hosts), layout)
     found += _service_sizes(pods, services, layout)
     found += _overlaps(pods, services, layout)
     if len(pods) > 1 and re.match(r"v1\.20\.", cluster.kubernetes_version):
@@ -143,7 +144,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     versioned = not any(each.severity == "error" and each.path == "kubernetesVersion" for each in found)
     found += component_problems(cluster if versioned else replace(cluster, profile="none"), hosts, RESERVED_PORTS)
     found += _hosts(hosts)
-    if not any(each.severity == "error" and each.path.startswith(_BASICS) for each in found):
+    if not any(each.severity == "error" and each.path.startswith((*_BASICS, "nodeCidrMaskSize")) for each in found):
         found += (Problem(*each) for each in node_settings.findings(cluster, hosts))
     if not any(each.severity == "error" for each in found):
         found += cis.problems(cluster, hosts)
@@ -376,10 +377,21 @@ def _subnets(path: str, texts: Sequence[str]) -> tuple[dict[str, Network], list[
 
 
 def node_prefixes(cluster: Cluster) -> dict[int, int]:
-    """Return IP version → the prefix length of a node's pod subnet, which the controller manager's flags can change."""
+    """Return IP version → the prefix length of a node's pod subnet, from the settings or the controller manager."""
     settings = cluster.component("kube-controller-manager")
     given = {ip: settings.flag(f"node-cidr-mask-size-ipv{ip}", settings.flag("node-cidr-mask-size")) for ip in (4, 6)}
-    return {ip: int(text) if re.fullmatch(r"[0-9]{1,3}", text) else NODE_PREFIX[ip] for ip, text in given.items()}
+    usual = {ip: cluster.node_cidr_mask_size.of(ip) or NODE_PREFIX[ip] for ip in given}
+    return {ip: int(text) if re.fullmatch(r"[0-9]{1,3}", text) else usual[ip] for ip, text in given.items()}
+
+
+def _mask_sizes(cluster: Cluster) -> Iterator[Problem]:
+    allocates = cluster.pod_network == "routed" or allocates_pod_cidrs(cluster.component("kube-controller-manager"))
+    for version, (low, high) in NODE_PREFIX_LIMITS.items():
+        path, size = f"nodeCidrMaskSize.ipv{version}", cluster.node_cidr_mask_size.of(version)
+        if size and not low <= size <= high:
+            yield Problem(path, f"expected a prefix length from {low} to {high}, found {size}")
+        elif size and not allocates:
+            yield Problem(path, "has no effect if the controller manager's allocate-node-cidrs is false", "warning")
 
 
 def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity: Severity) -> Iterator[Problem]:
@@ -394,8 +406,9 @@ def _pod_sizes(cluster: Cluster, pods: dict[str, Network], hosts: int, severity:
             part, needed = prefixes[network.version], max(hosts, 1)
             found = f"it has a /{part} for {2**bits if bits >= 0 else 0} of {needed} hosts"
             advice = f"use a /{part - (needed - 1).bit_length()}, or a larger subnet if more hosts will join"
+            advice += ", or raise nodeCidrMaskSize" if cluster.node_cidr_mask_size.of(network.version) else ""
             yield Problem(path, f"{network} is too small: {found}; {advice}", severity if bits >= 0 else "error")
-        elif bits > 16:
+        elif bits > 16 and not (cluster.pod_network == "routed" and cluster.node_cidr_mask_size.of(network.version)):
             widest = prefixes[network.version] - 16
             yield Problem(path, f"{network} is too large: kube-controller-manager accepts at most a /{widest}")
 

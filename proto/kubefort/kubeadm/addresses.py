@@ -29,15 +29,29 @@ def dns_address(cluster: Cluster) -> str:
     return service_address(cluster, 10)
 
 
-def node_prefix(subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> int:
-    """Return the prefix length of a host's part of a routed pod subnet: 24 (IPv6: 64), more in a small subnet."""
+def node_prefix(cluster: Cluster, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> int:
+    """Return the prefix length of a host's part of a routed pod subnet.
+
+    Unless the settings choose one, it is 24 (IPv6: 64), or more in a small subnet.
+    """
+    if chosen := cluster.node_cidr_mask_size.of(subnet.version):
+        return chosen
     usual, smallest = (24, 28) if subnet.version == 4 else (64, 120)
     return min(max(usual, subnet.prefixlen + 4), max(smallest, subnet.prefixlen))
 
 
-def host_capacity(subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> int:
+def host_capacity(cluster: Cluster, subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> int:
     """Return the number of hosts that a routed pod subnet has a part for."""
-    return 1 << node_prefix(subnet) - subnet.prefixlen
+    return 1 << node_prefix(cluster, subnet) - subnet.prefixlen
+
+
+def pod_addresses(cluster: Cluster) -> int:
+    """Return how many pods of one host can get an address. Other pod networks than `routed` have their own rules.
+
+    The network, gateway and broadcast addresses are not for pods.
+    """
+    subnets = map(ipaddress.ip_network, cluster.pod_subnets if cluster.pod_network == "routed" else ())
+    return min(((1 << each.max_prefixlen - node_prefix(cluster, each)) - 3 for each in subnets), default=2**31)
 
 
 def host_port(address: str, port: int = API_PORT) -> str:

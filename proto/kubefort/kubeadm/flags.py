@@ -240,6 +240,19 @@ def _api_server(cluster: Cluster, address: str) -> dict[str, str]:
     }
 
 
+def mask_flags(cluster: Cluster) -> dict[str, str]:
+    """Return the controller manager's flags for `nodeCidrMaskSize`. With routed pods, it allocates nothing.
+
+    Dual-stack requires a flag for each IP family, and old versions accept those only with dual-stack.
+    """
+    versions = [6 if ":" in each else 4 for each in cluster.pod_subnets] if cluster.pod_network != "routed" else []
+    return {
+        f"node-cidr-mask-size-ipv{version}" if len(versions) > 1 else "node-cidr-mask-size": str(size)
+        for version in versions
+        if (size := cluster.node_cidr_mask_size.of(version))
+    }
+
+
 def _controller_manager(cluster: Cluster) -> dict[str, str]:
     signs = "kubernetes" not in cluster.external_cas
     return {
@@ -250,6 +263,7 @@ def _controller_manager(cluster: Cluster) -> dict[str, str]:
         "cluster-signing-cert-file": f"{PKI}/ca.crt" if signs else "",
         "cluster-signing-key-file": f"{PKI}/ca.key" if signs else "",
         "controllers": "*,bootstrapsigner,tokencleaner",
+        **mask_flags(cluster),
         "requestheader-client-ca-file": f"{PKI}/front-proxy-ca.crt",
         "root-ca-file": f"{PKI}/ca.crt",
         "service-account-private-key-file": f"{PKI}/sa.key",

@@ -13,13 +13,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from kubefort.kubeadm import hardening
-from kubefort.kubeadm.addresses import canonical, dns_address, host_port
+from kubefort.kubeadm.addresses import canonical, dns_address, host_port, pod_addresses
 from kubefort.kubeadm.documents import combined, merged, seconds
-from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, flag_values
+from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, NodeCidrMaskSize, flag_values
 from kubefort.model.versions import parse
 from kubefort.system.paths import MANIFESTS, PKI
 
 PORT, HEALTHZ_PORT = 10250, 10248
+DEFAULT_MAX_PODS = 110
 RUNTIME_ENDPOINT = "unix:///run/containerd/containerd.sock"
 
 GRACEFUL_SHUTDOWN_SINCE = 21
@@ -123,6 +124,8 @@ def kubeadm_defaults(cluster: Cluster) -> dict[str, Any]:
 def configuration(cluster: Cluster, own: Mapping[str, object]) -> dict[str, Any]:
     """Return the defaults, then `own` (the defaults that depend on the host), then the operator's fields, merged."""
     defaults = {**kubeadm_defaults(cluster), **_shutdown(cluster), **hardening.kubelet_fields(cluster), **own}
+    if cluster.node_cidr_mask_size != NodeCidrMaskSize() and pod_addresses(cluster) < DEFAULT_MAX_PODS:
+        defaults["maxPods"] = pod_addresses(cluster)  # or the scheduler assigns pods that never get an address
     return merged(defaults, cluster.kubelet)
 
 

@@ -149,6 +149,19 @@ class Failover(Document, frozen=True):
     Service addresses. More than `moveAfterSeconds`, and at most 300."""
 
 
+class NodeCidrMaskSize(Document, frozen=True):
+    """The prefix length of each host's part of the pod subnets."""
+
+    ipv4: int = 0
+    """From 16 to 28. With 0, it is 24."""
+    ipv6: int = 0
+    """From 48 to 124. With 0, it is 64."""
+
+    def of(self, version: int) -> int:
+        """Return the prefix length for IP version 4 or 6, or 0 if it was not chosen."""
+        return self.ipv4 if version == 4 else self.ipv6
+
+
 class S3(Document, frozen=True):
     """A bucket in an S3-compatible store."""
 
@@ -316,8 +329,7 @@ class Cluster(Document, frozen=True):
     """When a [slow server](../concepts/virtual-ip.md#when-the-address-moves) loses its clients. A refused connection or
     a failed host is acted on at once."""
     pod_subnets: Annotated[tuple[str, ...], Setting(public=True, adopt=True)] = ("10.244.0.0/16",)
-    """One pod subnet, or one for each IP family. Each host gets a /24 (IPv6: /64), or less if the subnet has fewer than
-    16 of those."""
+    """One pod subnet, or one for each IP family. Each host gets a part, of the size in `nodeCidrMaskSize`."""
     service_subnets: Annotated[tuple[str, ...], Setting(public=True)] = ("10.96.0.0/12",)
     """One Service subnet, or one for each IP family."""
     pod_network: Annotated[Literal["routed", "manifest", "external"], Setting(public=True)] = "routed"
@@ -428,6 +440,9 @@ class Cluster(Document, frozen=True):
 
     Example: {localAS: 65010, peers: [{address: 10.0.0.1, as: 65001, bfd: true}]}
     """
+    node_cidr_mask_size: Annotated[NodeCidrMaskSize, Setting(public=True)] = NodeCidrMaskSize()
+    """[Size of each host's pod range](host-network.md#size-of-the-pod-subnet), which limits the numbers of hosts and of
+    pods on each."""
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import API_PORT
-from kubefort.kubeadm.flags import HOST_ADDRESS
+from kubefort.kubeadm.flags import HOST_ADDRESS, mask_flags
 from kubefort.kubeadm.kubelet import configuration
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster, arguments
@@ -106,7 +106,8 @@ def _settings(cluster: Cluster, component: str, rules: Rules, volumes: bool = Tr
         v for v in hardening.volumes(component, cluster) if v.name not in names and Path(v.mount_path) not in targets
     ]
     document: Object = {}
-    given = arguments({**hardening.flags(component, cluster), **settings.extra_args})
+    masks = mask_flags(cluster) if component == "kube-controller-manager" else {}
+    given = arguments({**hardening.flags(component, cluster), **masks, **settings.extra_args})
     if flags := [(name, value) for name, value in given if HOST_ADDRESS not in value]:  # kubeadm has no equivalent
         document["extraArgs"] = (
             [{"name": name, "value": value} for name, value in flags] if rules.config_api == _V1BETA4 else dict(flags)
