@@ -14,6 +14,7 @@ ROUTE, SOCK_DIAG, NETFILTER = 0, 4, 12
 ACK, DUMP, CREATE_OR_REPLACE = 0x4, 0x300, 0x500
 _REQUEST, _MULTIPART = 0x1, 0x2
 _ERROR, _DONE = 2, 3
+_SOL_NETLINK, _GET_STRICT_CHECK = 270, 12
 _HEADER, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=HH")
 
 
@@ -49,9 +50,14 @@ def change(netlink: socket.socket, request: bytes) -> int:
     return _errno(netlink.recv(4096)[_HEADER.size :])
 
 
-def query(protocol: int, request: bytes) -> Iterator[bytes]:
-    """Yield the body of each reply to a request. A dump is read only as far as it is consumed. Raises OSError."""
+def query(protocol: int, request: bytes, *, filtered: bool = False) -> Iterator[bytes]:
+    """Yield the body of each reply to a request. A dump is read only as far as it is consumed. Raises OSError.
+
+    With `filtered`, the kernel dumps only what matches the request's fields.
+    """
     with connect(protocol) as netlink:
+        if filtered:
+            netlink.setsockopt(_SOL_NETLINK, _GET_STRICT_CHECK, 1)
         netlink.send(request)
         while True:
             data, at = netlink.recv(32768), 0
