@@ -278,6 +278,10 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
     `lost` counts late or missing advertisements of the active router. `rejected` is by cause: checksum, length, ttl,
     vrid, version, source, addresses, interval, auth-missing, auth-key, auth-forged, auth-replayed, auth-clock, ...
+
+    With `vip.mode: bgp` there is no VRRP: `vrid` and the counters of advertisements are 0. Every host that offers the
+    address to BIRD is an "active" `holder`, and has a `preference` (see kubefort.model.bgp). The others are "backup".
+    This does not say whether a BGP session is established.
     """
 
     state: Literal["initialize", "backup", "active"]
@@ -312,6 +316,7 @@ class VipStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     warnings: tuple[str, ...] = ()
     events: tuple[VipEvent, ...] = ()
     other_vrids: tuple[int, ...] = ()
+    preference: Literal["", "normal", "reduced", "leaving"] = ""
 
 
 class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
