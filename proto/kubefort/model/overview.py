@@ -152,10 +152,12 @@ class ServiceAddressOverview(Document, frozen=True):
     """An address of a Service (namespace/name). Hosts are listed by name.
 
     Attributes:
-        holders: The connected hosts that report holding it. There should be exactly one.
+        holders: The connected hosts that report holding it. There should be exactly one, or with `bgp` at least one.
         candidates: The hosts that may hold it, the preferred one first.
         draining: Former holders that still serve open connections.
         local: Whether externalTrafficPolicy is Local.
+        pool: The name of its pool.
+        bgp: Whether it is announced over BGP, by all candidates that can forward its traffic.
     """
 
     address: str
@@ -164,6 +166,8 @@ class ServiceAddressOverview(Document, frozen=True):
     candidates: tuple[str, ...] = ()
     draining: tuple[str, ...] = ()
     local: bool = False
+    pool: str = ""
+    bgp: bool = False
 
 
 class AddonOverview(Document, frozen=True):

@@ -1,10 +1,10 @@
-"""Addresses for Services of type LoadBalancer: the pool in cluster.yaml, and what a node is told about an address."""
+"""Addresses for Services of type LoadBalancer: the pools in cluster.yaml, and what a node is told about them."""
 
 from __future__ import annotations
 
 import functools
 import ipaddress
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from kubefort.model.document import Document
 
@@ -15,22 +15,42 @@ ADDRESSES_ANNOTATION = "kubefort.io/load-balancer-ips"
 """Requests addresses for a Service: one for each IP family, separated by a comma."""
 SHARING_ANNOTATION = "kubefort.io/allow-shared-ip"
 """Services with the same value may share an address, if their ports differ."""
+POOL_ANNOTATION = "kubefort.io/address-pool"
+"""Names the pool from which a Service gets its addresses."""
+DEFAULT_POOL = "default"
 ALL_NETWORKS = ("0.0.0.0/0", "::/0")
 MAX_CANDIDATES = 3
+MAX_ANNOUNCERS = 8
+"""The most nodes that announce one address over BGP. Routers limit the paths of a route, often to 8 or 16."""
 MAX_POOL = 4096
-"""The most addresses in a pool. It bounds the coordinator state, a spec, and a host's report."""
+"""The most addresses in all pools together. It bounds the coordinator state, a spec, and a host's report."""
+
+
+class AddressPool(Document, frozen=True):
+    """A named pool of addresses for Services of type LoadBalancer."""
+
+    name: str
+    """The name by which the annotation `kubefort.io/address-pool` selects the pool."""
+    addresses: tuple[str, ...]
+    """Unused addresses: ranges (`FIRST-LAST`), CIDRs or single addresses, of either IP family."""
+    mode: Literal["layer2", "bgp"] = "layer2"
+    """With `layer2`, one node in the network of an address answers for it. With `bgp`, up to 8 nodes announce it."""
+    auto_assign: bool = True
+    """Whether Services that request neither a pool nor an address get addresses from this pool."""
+    interface: str = ""
+    """Network interface of a layer 2 pool. If empty, the one whose subnet contains the address."""
 
 
 class ServiceLoadBalancer(Document, frozen=True):
-    """The pool of addresses for Services of type LoadBalancer."""
+    """The pools of addresses for Services of type LoadBalancer."""
 
-    addresses: tuple[str, ...]
+    addresses: tuple[str, ...] = ()
     """Unused addresses in the network of the nodes: ranges (`FIRST-LAST`), CIDRs or single addresses, of either IP
-    family. At most 4096 addresses."""
+    family. Short for a layer 2 pool with the name `default`."""
     vrid: int = 52
     """Virtual router ID of the advertisements, from 1 to 255. It must differ from `vip.vrid`."""
     interface: str = ""
-    """Network interface. If empty, the one whose subnet contains the address."""
+    """Network interface for `addresses`. If empty, the one whose subnet contains the address."""
     load_balancer_class: str = DEFAULT_CLASS
     """The `spec.loadBalancerClass` that Kubefort serves."""
     require_class: bool = False
@@ -38,6 +58,17 @@ class ServiceLoadBalancer(Document, frozen=True):
     node_grace_seconds: int = 60
     """How long a node that is not Ready keeps its addresses, and how long it must be Ready again before it gets more.
     From 0 to 3600. A node that is down loses its addresses at once."""
+    pools: tuple[AddressPool, ...] = ()
+    """Named pools, in the order in which they are used, after `addresses`. At most 4096 addresses in all."""
+
+    @property
+    def all_pools(self) -> tuple[AddressPool, ...]:
+        short = AddressPool(DEFAULT_POOL, self.addresses, interface=self.interface)
+        return (short, *self.pools) if self.addresses else self.pools
+
+    def ranges(self, mode: str = "") -> tuple[str, ...]:
+        """Return the entries of all pools, or of those with this mode."""
+        return tuple(text for pool in self.all_pools if mode in ("", pool.mode) for text in pool.addresses)
 
 
 class ServiceAddress(Document, frozen=True):
@@ -52,6 +83,8 @@ class ServiceAddress(Document, frozen=True):
         health_check_node_port: kube-proxy's health check for the Service, or 0 unless externalTrafficPolicy is Local.
         draining: Former candidates that may still hold the address or its connections. They hand it over.
         former: The holder before the last move, while it is in service. It stays a candidate or draining.
+        bgp: Whether the address is in a BGP pool. All candidates, at most MAX_ANNOUNCERS, then announce it, and
+            draining nodes withdraw it gracefully. A node's spec lists only that node.
     """
 
     address: str
@@ -62,6 +95,7 @@ class ServiceAddress(Document, frozen=True):
     draining: tuple[str, ...] = ()
     former: str = ""
     shared_with: tuple[str, ...] = ()
+    bgp: bool = False
 
     @property
     def services(self) -> tuple[str, ...]:
@@ -108,20 +142,25 @@ def parse_range(text: str) -> AddressRange:
     return AddressRange(first, last)
 
 
-@functools.lru_cache(maxsize=2)
+@functools.lru_cache(maxsize=128)
 def _ranges(texts: tuple[str, ...]) -> tuple[AddressRange, ...]:
     return tuple(map(parse_range, texts))
 
 
-def in_pool(pool: ServiceLoadBalancer | None, address: str) -> bool:
-    """Return whether a valid address is in the pool."""
-    if pool is None:
-        return False
+def pool_of(settings: ServiceLoadBalancer | None, address: str) -> AddressPool | None:
+    """Return the pool that has a valid address, or None."""
+    if settings is None:
+        return None
     parsed = ipaddress.ip_address(address)
-    return any(each.includes(parsed) for each in _ranges(pool.addresses))
+    return next((pool for pool in settings.all_pools if any(r.includes(parsed) for r in _ranges(pool.addresses))), None)
 
 
-@functools.lru_cache(maxsize=2)
+def in_pool(settings: ServiceLoadBalancer | None, address: str) -> bool:
+    """Return whether a valid address is in one of the pools."""
+    return pool_of(settings, address) is not None
+
+
+@functools.lru_cache(maxsize=128)
 def usable_addresses(texts: tuple[str, ...]) -> tuple[str, ...]:
     """Return the addresses of a valid pool in order, without those that may be a network or broadcast address.
 

@@ -148,7 +148,7 @@ class ServiceAddressStatus(AgentReport, frozen=True):
     """What a host does with the Service addresses of its spec. It stands by for an address that is in no list.
 
     Attributes:
-        held: The host answers for these addresses.
+        held: The host answers for these addresses, or offers them to its BGP peers and is not withdrawing them.
         draining: The host has handed these over, still has connections for them, and the drain time is not over. A move
             is complete when the old holder has the address neither in `held` nor here.
         unable: The host cannot take these: kube-proxy has no rules for them, a Service with externalTrafficPolicy Local

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import ServiceAddressOverview
-from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.service_addresses import ServiceAddress, pool_of
 from kubefort.model.status import ServiceAddressStatus
 from msgspec.structs import replace
 
@@ -85,7 +85,8 @@ def is_settling(coordinator: Coordinator, address: str) -> bool:
 
 def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
     """Return each address with its nodes, once for each Service that has it."""
-    reports = Reports(coordinator)
+    reports, record = Reports(coordinator), coordinator.records.cluster()
+    settings = record.cluster.service_load_balancer if record else None
     return tuple(
         ServiceAddressOverview(
             entry.address,
@@ -94,6 +95,8 @@ def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
             candidates=tuple(each.name for each in reports.of(*entry.candidates)),
             draining=tuple(each.name for each in reports.of(*entry.draining) if entry.address in each.draining),
             local=bool(entry.health_check_node_port),
+            pool=pool.name if (pool := pool_of(settings, entry.address)) else "",
+            bgp=entry.bgp,
         )
         for entry in coordinator.records.service_addresses()
         for service in entry.services
