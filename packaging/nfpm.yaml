@@ -15,10 +15,12 @@ description: |-
 # docs/reference/package.md says why each dependency is needed, and which repository has it.
 depends: [libc6 (>= 2.28), ca-certificates, iproute2, iptables, kmod, mount, nftables, procps]
 recommends: [conntrack]
+suggests: [bird2]
 overrides:
   rpm:
     depends: [glibc >= 2.28, ca-certificates, iproute, iptables-nft, kmod, nftables, procps-ng, util-linux]
     recommends: [conntrack-tools]
+    suggests: [bird]
 contents:
   - src: build/packages/${KUBEFORT_ARCH}/tree
     dst: /usr/lib/kubefort

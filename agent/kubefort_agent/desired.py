@@ -20,7 +20,7 @@ from kubefort.model.spec import NodeSpec, Stage, minor_of
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.components import Context, component, host_files
+from kubefort_agent.components import Context, bird, component, host_files
 from kubefort_agent.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.components.coordinator import coordinator
 from kubefort_agent.components.etcd import peer_url
@@ -90,6 +90,7 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     ]
     stages: tuple[tuple[Stage, Callable[[Context], Iterator[Resource]]], ...] = (
         ("prepared", lambda context: _prepared(context, versions)),
+        ("prepared", bird.resources),
         ("etcd", _etcd),
         ("control-plane", _control_plane),
         ("node", _node),

@@ -28,6 +28,7 @@ MODULES = (
     "network",
     "firewall",
     "virtualip",
+    "bgp",
     "kubelet",
 )
 BARE_HOST_CHECKS = ("DirAvailable", "FileAvailable", "Port", "SubnetOverlap")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Literal
 from urllib.parse import quote
 
+from kubefort.config import bgp
 from kubefort.errors import InvalidInput
 from kubefort.system import files
 
@@ -21,10 +22,10 @@ from kubefort_agent.resources.undo_files import RestoreLogin, read_logins, write
 
 @dataclass(frozen=True)
 class Insert:
-    """The content of a secret in the host's cache: unchanged, or as `username`'s password in HTTP Basic or URL form."""
+    """A secret in the host's cache: unchanged, or as `username`'s HTTP Basic or URL login, or a BGP password."""
 
     secret: str
-    form: Literal["raw", "basic", "url"] = "raw"
+    form: Literal["raw", "basic", "url", "bgp"] = "raw"
     username: str = ""
 
     def read(self, host: Host) -> bytes:
@@ -34,7 +35,9 @@ class Insert:
             return base64.b64encode(self.username.encode() + b":" + password)
         if self.form == "url":
             return f"{quote(self.username, safe='')}:{quote(password, safe='')}".encode()
-        return content
+        if self.form == "bgp" and not bgp.is_password(password):
+            raise InvalidInput("the password of a BGP peer is not valid", f"use {bgp.PASSWORD_RULE}")
+        return password if self.form == "bgp" else content
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
+from kubefort.model.bgp import Bgp, peers_of
 from kubefort.model.cluster import (
     CONTROL_PLANE,
     SETTINGS,
@@ -221,7 +222,9 @@ def render(
     version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and `bundles`.
     """
     cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
-    cluster = msgspec.structs.replace(cluster, files=files_for(cluster, host.role), **_COORDINATOR_ONLY)
+    cluster = msgspec.structs.replace(
+        cluster, files=files_for(cluster, host.role), bgp=_own_bgp(cluster, host), **_COORDINATOR_ONLY
+    )
     if host.untainted:
         cluster = msgspec.structs.replace(cluster, control_plane_workloads=True)
     record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
@@ -268,6 +271,12 @@ def render(
         reboot=host.reboot.request,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
+
+
+def _own_bgp(cluster: Cluster, host: HostRecord) -> Bgp | None:
+    """Return the BGP settings with only the host's peers, so that it can fetch no other password."""
+    peers = (msgspec.structs.replace(each, hosts=(), host_selector={}) for each in peers_of(cluster.bgp, host))
+    return cluster.bgp and msgspec.structs.replace(cluster.bgp, peers=tuple(peers))
 
 
 def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:

@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
 
+from kubefort.config import bgp
 from kubefort.config.components import authentication_findings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
@@ -145,6 +146,9 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     for name in (each.password_file for each in logins if each.password_file in found):
         if not found[name].strip():
             raise InvalidInput(f"{directory / name} is empty", "write the password to this file")
+    for name in (each.password_file for each in (cluster.bgp.peers if cluster.bgp else ())):
+        if name in found and not bgp.is_password(found[name].rstrip(b"\r\n")):
+            raise InvalidInput(f"{directory / name} is not a valid BGP password", f"use {bgp.PASSWORD_RULE}")
     flagged = cluster if cluster.component("kube-apiserver").extra_args else current or cluster
     flagged = replace(flagged, kubernetes_version=cluster.kubernetes_version or (current or cluster).kubernetes_version)
     path = flagged.component("kube-apiserver").flag("authentication-config")

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kubefort.config import addons, cis, host_files, node_settings
+from kubefort.config import addons, bgp, cis, host_files, node_settings
 from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
@@ -117,6 +117,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     if cluster.vip is not None:
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)
+    found += bgp.problems(cluster, hosts)
     found += _failover(cluster.failover)
     found += _pool(cluster, hosts)
     found += _snapshots(cluster.etcd_snapshots)

@@ -9,13 +9,16 @@ from typing import Literal
 from kubefort.kubeadm import flags, kubelet
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY_PORTS
 from kubefort.kubeadm.proxy import proxy_ports
+from kubefort.model import bgp
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import CONNECTIONS_PORT
 from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT, METRICS_PORT
 
 Protocol = Literal["tcp", "udp", "vrrp"]
-Owner = Literal["coordinator", "api", "etcd", "vip", "api-vip", "balancer", "balancer-status", "node", "node-ports"]
+Owner = Literal[
+    "coordinator", "api", "etcd", "vip", "api-vip", "balancer", "balancer-status", "node", "node-ports", "bgp", "bfd"
+]
 
 BALANCER_STATUS_PORT = 8404
 NODE_PORTS = (30000, 32767)
@@ -60,6 +63,7 @@ TABLE = (
     Port(_ETCD_PEER, "etcd", "etcd peers", "Control-plane hosts"),
     Port(0, "vip", "Virtual IP, Service addresses", "The other hosts that share an address", "vrrp"),
     Port(CONNECTIONS_PORT, "api-vip", "Connections to reset after a failover", "Control-plane hosts", "udp"),
+    Port(bgp.BFD_PORT, "bfd", "BFD", "BGP peers", "udp"),
     Port(kubelet.PORT, "node", "Kubelet API", "API servers, the coordinator"),
     Port(_PROXY_HEALTH, "node", "kube-proxy health", "Your load balancers"),
     Port(NODE_PORTS[0], "node-ports", "NodePort Services", "Your clients", "tcp", NODE_PORTS[1]),
@@ -70,6 +74,7 @@ TABLE = (
     Port(kubelet.HEALTHZ_PORT, "node", "Kubelet health"),
     Port(_PROXY_METRICS, "node", "kube-proxy metrics"),
     Port(BALANCER_STATUS_PORT, "balancer-status", "Load balancer health and statistics"),
+    Port(bgp.LISTEN_PORT, "bgp", "BIRD"),
 )
 
 COORDINATOR_PORTS = tuple(port for port in TABLE if port.owner == "coordinator")
@@ -83,6 +88,7 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
     Every control-plane host has the coordinator's ports, because the coordinator can be restored on any of them.
     """
     cluster, control_plane, balancer = spec.cluster, spec.is_control_plane, spec.balancer
+    peers = bgp.peers_of(cluster.bgp, spec.node)
     used: dict[Owner, bool] = {
         "coordinator": control_plane,
         "api": control_plane,
@@ -90,6 +96,8 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
         "api-vip": bool(spec.vips),
         "vip": bool(spec.vips) or cluster.service_load_balancer is not None,
         "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
+        "bgp": bool(peers),
+        "bfd": any(peer.bfd for peer in peers),
         "balancer-status": balancer is not None,
     }
     return tuple(_configured(port, spec) for port in TABLE if used.get(port.owner, True))

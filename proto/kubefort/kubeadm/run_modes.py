@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_mode
+from kubefort.model import bgp
 from kubefort.model.cluster import Cluster, RunMode
 from kubefort.model.spec import NodeSpec
 
@@ -21,6 +22,7 @@ def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
     chosen += [spec.balancer.kind] if spec.balancer else []
     runs_vip = spec.vips or holds_service_addresses(spec)
     services = [*SERVICES, *([VIP] if runs_vip else [])]
+    services += [bgp.COMPONENT] if bgp.peers_of(spec.cluster.bgp, spec.node) else []
     modes = {name: spec.cluster.component(name).run_mode for name in chosen}
     return {**modes, **dict.fromkeys(services, "systemd")}
 

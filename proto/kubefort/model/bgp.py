@@ -20,6 +20,8 @@ COMPONENT = "bird"
 UNIT = "kubefort-bird.service"
 CONTROL_SOCKET = Path("/run/kubefort-bird/bird.ctl")
 BGP_PORT = 179
+LISTEN_PORT = 7179
+"""BIRD always listens. Hosts open the sessions, so this port only keeps BGP_PORT free for the host's owner."""
 BFD_PORT = 3784
 
 ANNOUNCE_TABLE = 17900

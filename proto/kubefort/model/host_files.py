@@ -1,4 +1,4 @@
-"""What the operator provides in cluster.yaml for the hosts: `files`, `registries` and `proxy`. No I/O.
+"""What the operator provides in cluster.yaml for the hosts: `files`, `registries`, `proxy` and BGP passwords. No I/O.
 
 These settings can name files on the operator's machine, such as a password file. kfctl stores each file on the
 coordinator and replaces its name with a reference, `stored:ID`. So settings, specs and operations hold no secrets.
@@ -48,8 +48,10 @@ def with_sources(cluster: C, change: Callable[[str], str]) -> C:
     def new(source: str) -> str:
         return source and change(source)
 
+    bgp = cluster.bgp
     return replace(
         cluster,
+        bgp=bgp and replace(bgp, peers=tuple(replace(p, password_file=new(p.password_file)) for p in bgp.peers)),
         files=tuple(replace(file, source=new(file.source)) for file in cluster.files),
         registries={
             name: replace(each, ca_file=new(each.ca_file), password_file=new(each.password_file))

@@ -1,0 +1,1 @@
+"""Real BIRD and real FRR in network namespaces."""
