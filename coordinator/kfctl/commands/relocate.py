@@ -26,7 +26,7 @@ def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> di
 
 @click.command()
 @click.option(
-    "--vip", default="", metavar="ADDRESS", help="New virtual IP. Required if the old one is on another subnet."
+    "--vip", default="", metavar="ADDRESS", help="New virtual IP. Required if a layer 2 one is on the old subnet."
 )
 @click.option(
     "--endpoint",

@@ -27,9 +27,6 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
 from kubefort_coordinator.state.records import HostRecord, Settings
 
-WITNESSES = 16
-"""How many other hosts must have a new address on one of their subnets."""
-
 
 def reported(coordinator: Coordinator, name: str) -> Facts | None:
     """Return the facts of a connected host, or None if its addresses are unknown."""
@@ -132,8 +129,12 @@ def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluste
         names = [*{host.name: None for host in (*coordinator.records.control_plane_hosts(), *moved)}]
     known = {*_errors(current, [before[name] for name in names])}
     invalid = (each for each in _errors(cluster, [after[name] for name in names]) if each not in known)
-    unreachable = _unreachable(coordinator, moved, cluster, skipped)
-    problems = chain(invalid, _conflicts(coordinator, moved, cluster, after), unreachable)
+    problems = chain(
+        invalid,
+        _conflicts(coordinator, moved, cluster, after),
+        _split_control_plane(coordinator, moved, cluster, skipped),
+        _unreachable(coordinator, moved, cluster),
+    )
     if problem := next(problems, ""):
         raise Refused(f"cannot change the addresses: {problem}", "fix the cause and re-run the command")
 
@@ -171,34 +172,52 @@ def _conflicts(
             yield f"the kubelet flag node-ip of {host.name} is {old.address}; remove it with `kfctl apply` first"
 
 
-def _unreachable(
-    coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str] = ()
-) -> Iterator[str]:
-    """Yield the addresses that cannot be the next hop of a pod route, because another host is on another subnet."""
-    new = {host.name: host.address for host in moved}
-    hosts = (*coordinator.hosts.control_planes(), *coordinator.hosts.members())[:WITNESSES]
-    for witness in hosts if cluster.pod_network == "routed" else ():
-        facts = reported(coordinator, witness.name)
+def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster) -> Iterator[str]:
+    """Yield the new addresses of working hosts on a subnet for which nothing shows that the other hosts reach it.
+
+    Another host on the subnet shows it, and so does an agent that connects from there.
+    """
+    for host in moved if cluster.pod_network == "routed" else ():
+        old, facts = coordinator.records.require_host(host.name), reported(coordinator, host.name)
         # A host that is on none of its own subnets has lost its address, or reaches the others by on-link routes.
-        if facts is not None and network_of(new.get(witness.name, witness.address), facts.networks):
-            is_away = witness.left_behind or witness.name in skipped or is_lost(coordinator, witness)
-            if is_away and witness.name not in new:
-                continue
-            for host in moved:
-                if host.name != witness.name and not network_of(host.address, facts.networks):
-                    yield f"{host.address} is on no subnet of {witness.name}, which `podNetwork: routed` requires"
+        if facts is None or is_lost(coordinator, old) or not network_of(old.address, facts.networks):
+            continue
+        subnet = network_of(host.address, facts.networks) or host.address
+        others = (reported(coordinator, each.name) for each in coordinator.hosts.members() if each.name != host.name)
+        source = coordinator.sessions.session(host.name).source
+        known = chain((old.address, source), (address for each in others if each for address in each.addresses))
+        if not any(validation.address(each) and network_of(each, [subnet]) for each in known):
+            yield (
+                f"no other host is on the subnet of {host.address}, and the agent on {host.name} does not connect from "
+                "there; route to the other hosts through that subnet, and restart kubefort-agent"
+            )
+
+
+def _split_control_plane(
+    coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str]
+) -> Iterator[str]:
+    """Yield the addresses that take a control-plane host off the subnet on which the others hold the virtual IP."""
+    new = {host.name: host.address for host in moved if host.role == CONTROL_PLANE}
+    for witness in coordinator.hosts.control_planes() if cluster.vip and cluster.vip.mode == "layer2" else ():
+        facts = reported(coordinator, witness.name)
+        is_away = witness.left_behind or witness.name in skipped or is_lost(coordinator, witness)
+        if facts is None or (is_away and witness.name not in new):
+            continue
+        for name, address in new.items() if network_of(new.get(witness.name, witness.address), facts.networks) else ():
+            if name != witness.name and not network_of(address, facts.networks):
+                yield f"{address} is on no subnet of {witness.name}, which a virtual IP without `mode: bgp` requires"
 
 
 def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:
-    """Return whether a host reports its address, and the other hosts can use it as the next hop of a route."""
-    facts, cluster = reported(coordinator, host.name), coordinator.records.require_cluster().cluster
-    return facts is not None and host.address in facts.addresses and not any(_unreachable(coordinator, [host], cluster))
+    """Return whether a host is connected, and still has the address at which the other hosts reach its pods."""
+    facts = reported(coordinator, host.name)
+    return facts is not None and host.address in facts.addresses
 
 
 def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
     """Raise Refused if a control-plane host has left its subnet, and the virtual IP is on none of its new ones."""
     vip, facts = coordinator.records.require_cluster().cluster.vip, reported(coordinator, host.name)
-    if vip is None or facts is None or not facts.networks or host.role != CONTROL_PLANE:
+    if vip is None or vip.mode == "bgp" or facts is None or not facts.networks or host.role != CONTROL_PLANE:
         return
     if is_lost(coordinator, host) and not any(network_of(each, facts.networks) for each in (vip.address, host.address)):
         raise Refused(

@@ -189,7 +189,7 @@ def _settings(old: Cluster, request: RestoreRequest, planes: list[HostRecord], *
         vip = replace(vip, address=request.vip, interface="" if moved else vip.interface)
     elif request.vip:
         raise InvalidInput("the cluster has no virtual IP", "omit --vip, and add one with `kfctl apply` afterwards")
-    elif vip is not None and moved and not _is_local(request, vip.address):
+    elif vip is not None and vip.mode == "layer2" and moved and not _is_local(request, vip.address):
         stale["--vip"] = f"the virtual IP {vip.address}"
     if request.service_addresses:
         pool = replace(pool or ServiceLoadBalancer(()), addresses=request.service_addresses)
@@ -294,7 +294,7 @@ def _consequences(
     if workers := [each.name for each in coordinator.hosts.members()]:
         yield f"these workers stay, and have access: {format_names(workers, 20)}"
     if away := [each.name for each in coordinator.hosts.members() if each.left_behind]:
-        yield f"these workers are on another network than {host.name}: {format_names(away, 20)}"
+        yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(away, 20)}"
     yield f"these operators have access, even if you revoked them later: {operators_with_access(coordinator)}"
     address = canonical(split_endpoint(cluster.endpoint)[0])
     if address not in map(canonical, (host.address, cluster.vip.address.partition("/")[0] if cluster.vip else "")):

@@ -297,7 +297,7 @@ class HostRecord(Document, frozen=True):
         synced_term: The newest term in which the host has followed this coordinator. It cannot diverge again in it.
         leaving: Whether a forced reset of the host is running. The host then gets no secrets or certificates.
         previous_addresses: See Node, and kubefort_coordinator.cluster.host_addresses.
-        left_behind: The cluster moved to another network without the host, so no route can lead to its address.
+        left_behind: The cluster moved to another network without the host. No route leads to it until it connects.
     """
 
     name: str

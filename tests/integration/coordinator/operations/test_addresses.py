@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import grpc.aio
@@ -9,6 +10,7 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
+from kubefort.model.bgp import AddressMode
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import OperationState, RelocateArguments, SetAddressArguments
 from kubefort.model.service_addresses import ServiceLoadBalancer
@@ -43,11 +45,13 @@ async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     running.fakes.etcd.log.clear()
 
 
-async def boot(running: Running, name: str, *addresses: str, network: str = OLD, source: str = "") -> None:
+async def boot(
+    running: Running, name: str, *addresses: str, network: str = OLD, also: str = "172.20.0.0/24", source: str = ""
+) -> None:
     """Reconnect a host with these addresses. Its connection appears to come from `source`, or else the first one."""
     host, coordinator = running.world.host_named(name), running.world.coordinator
     await host.stop()
-    host.addresses, host.networks = addresses, (network, "172.20.0.0/24")
+    host.addresses, host.networks = addresses, (network, also)
     host.start()
     await running.world.until(lambda: host_addresses.reported(coordinator, name) is not None)
     coordinator.sessions.session(name).source = source or addresses[0]
@@ -224,17 +228,54 @@ async def test_host_with_on_link_routes_does_not_veto_an_address(running: Runnin
     assert addresses(running)[3] == "192.0.2.50"
 
 
-async def test_skipped_host_gets_no_routes_while_it_connects_from_the_old_network(running: Running) -> None:
+@pytest.mark.parametrize("mode", ["layer2", "bgp"])
+async def test_hosts_move_to_another_rack(running: Running, mode: AddressMode) -> None:
+    async def refused(name: str, address: str) -> None:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await set_address(running, name, address)
+        assert caught.value.code() == grpc.StatusCode.PERMISSION_DENIED
+
+    async def with_both(name: str, old: str, new: str, source: str) -> None:
+        await boot(running, name, old, new, also=NEW, source=source)
+
     coordinator = running.world.coordinator
+    configure(running, vip=VirtualIP("192.0.2.100", mode=mode))
+    await with_both("w-1", "192.0.2.4", "198.51.100.4", source="192.0.2.4")
+    await refused("w-1", "198.51.100.4")  # it may be a network that only this host has
+    await with_both("w-1", "192.0.2.4", "198.51.100.4", source="198.51.100.4")
+    assert (await set_address(running, "w-1", "198.51.100.4")).id
+    await running.world.until(lambda: "198.51.100.4" in coordinator.routes.table.routes.values())
+
+    await boot(running, "cp-3", "198.51.100.3", network=NEW)
+    host = coordinator.records.require_host("cp-3")
+    moved, cluster = host_addresses.at(coordinator, host, "198.51.100.3"), coordinator.records.require_cluster().cluster
+    with pytest.raises(Refused) if mode == "layer2" else contextlib.nullcontext():
+        host_addresses.check(coordinator, [moved], cluster)
+    with pytest.raises(Refused) if mode == "layer2" else contextlib.nullcontext():
+        host_addresses.require_vip_nearby(coordinator, host)
+
+
+async def test_cluster_is_relocated_into_several_racks(running: Running) -> None:
+    new = ["198.51.100.1", "198.51.100.66", "198.51.100.131", "198.51.100.196"]
+    for rack, (name, address) in enumerate(zip(NAMES, new, strict=True)):
+        await boot(running, name, address, network=f"198.51.100.{64 * rack}/26")
+    state = await running.end((await running.start("relocate", RelocateArguments(new[0]))).id)
+    assert (state.status, state.error, addresses(running)) == ("succeeded", "", new)
+
+
+async def test_skipped_host_gets_routes_once_it_connects_from_its_old_subnet(running: Running) -> None:
+    coordinator = running.world.coordinator
+    await running.world.host_named("w-1").stop()
     for last, name in enumerate(CONTROL_PLANES, 1):
         await boot(running, name, f"198.51.100.{last}", network=NEW)
     state = await running.end((await running.start("relocate", RelocateArguments("198.51.100.1", skipped=("w-1",)))).id)
     assert (state.status, state.error) == ("succeeded", "")
     await follow(running)
     assert "192.0.2.4" not in coordinator.routes.table.routes.values()
-    coordinator.publisher.update_host("cp-3", left_behind=True)  # as if it had been skipped, but needed no new address
+    running.world.host_named("w-1").start()
+    await boot(running, "w-1", "192.0.2.4")
     await follow(running)
-    assert "198.51.100.3" in coordinator.routes.table.routes.values()
+    await running.world.until(lambda: "192.0.2.4" in coordinator.routes.table.routes.values())
 
 
 async def test_restored_member_is_still_recognized_by_its_id_after_two_moves(running: Running) -> None:
