@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model import vip, vip_services
-from kubefort.model.service_addresses import ALL_NETWORKS, AddressRange, ServiceLoadBalancer, parse_address, parse_range
+from kubefort.model.service_addresses import (
+    ALL_NETWORKS,
+    AddressRange,
+    ServiceLoadBalancer,
+    parse_address,
+    parse_range,
+    pool_of,
+)
 from kubefort.model.spec import NodeSpec, VipKey
-from kubefort.model.vip_services import CONFIG_PATH, ServicesFile, SharedAddress
+from kubefort.model.vip_services import CONFIG_PATH, AnnouncedAddress, ServicesFile, SharedAddress
 from kubefort.system import files
 
 from kubefort_agent.host import Host
@@ -39,7 +47,15 @@ def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> Servic
     in the wrong network would keep it from a host in the right one.
     """
     pool, own = spec.cluster.service_load_balancer or ServiceLoadBalancer(()), _own_interface(spec, root)
-    interfaces = on_subnets_of([each.address for each in spec.service_addresses], root)
+    shared = [each for each in spec.service_addresses if not each.bgp]
+    interfaces = on_subnets_of([each.address for each in shared], root)
+    announced = tuple(
+        AnnouncedAddress(
+            address=canonical(each.address), local=bool(each.health_check_node_port), leaving=not each.candidates
+        )
+        for each in spec.service_addresses
+        if each.bgp
+    )
     keys = tuple(vip.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
     return ServicesFile(
         interface=own,
@@ -51,24 +67,35 @@ def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> Servic
         addresses=tuple(
             SharedAddress(
                 address=canonical(each.address),
-                interface=pool.interface or (own if own in found else next(iter(found), "")),
+                interface=_named_interface(pool, each.address) or (own if own in found else next(iter(found), "")),
                 candidates=_nodes(spec, each.candidates),
                 draining=_nodes(spec, each.draining),
                 revision=each.revision,
                 local=bool(each.health_check_node_port),
             )
-            for each, found in zip(spec.service_addresses, interfaces, strict=True)
+            for each, found in zip(shared, interfaces, strict=True)
         ),
+        announced=announced or msgspec.UNSET,
     )
 
 
-def usable_networks(pool: ServiceLoadBalancer, root: Path) -> tuple[str, ...]:
-    """Return the CIDRs whose addresses `services_file` gives an interface that exists, as far as the pool has any."""
-    if pool.interface:
-        return ALL_NETWORKS if (root / "sys/class/net" / pool.interface).exists() else ()
-    ranges = [parse_range(each) for each in pool.addresses]
+def _named_interface(settings: ServiceLoadBalancer, address: str) -> str:
+    pool = pool_of(settings, address)
+    return (pool or settings).interface
+
+
+def usable_networks(settings: ServiceLoadBalancer, root: Path) -> tuple[str, ...]:
+    """Return the CIDRs whose addresses `services_file` gives an interface that exists, as far as a pool has any."""
+    pools = [pool for pool in settings.all_pools if pool.mode == "layer2"]
+    named = [pool for pool in pools if pool.interface and (root / "sys/class/net" / pool.interface).exists()]
+    if len(named) == len(pools):
+        return ALL_NETWORKS if pools else ()
+    ranges = [parse_range(each) for pool in pools if not pool.interface for each in pool.addresses]
     own = {route.network: AddressRange(route.network[0], route.network[-1]) for route in subnets(root)}
-    return tuple(sorted(str(network) for network, whole in own.items() if any(map(whole.overlaps, ranges))))
+    found = sorted(str(network) for network, whole in own.items() if any(map(whole.overlaps, ranges)))
+    for first, last in (parse_range(each) for pool in named for each in pool.addresses):
+        found += map(str, ipaddress.summarize_address_range(first, last))
+    return tuple(found[:256])  # the limit of NodeStatus.service_networks
 
 
 def _nodes(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:

@@ -40,9 +40,11 @@ async def read_status(spec: NodeSpec, root: Path) -> ServiceAddressStatus | None
     listed = {*status.held, *status.draining, *status.unable, *status.silent_peers} - known
     if not document or not all(map(is_address, listed)):
         return None
+    leaving = {each.address for each in spec.service_addresses if each.bgp}.intersection(status.draining)
+    handed_over = tuple(each for each in status.draining if each not in leaving)
     return ServiceAddressStatus(
         held=status.held,
-        draining=await _with_connections(spec, status.draining),
+        draining=(*await _with_connections(spec, handed_over), *sorted(leaving)),
         unable=status.unable,
         conflicts=status.conflicts,
         silent_peers=status.silent_peers,

@@ -15,6 +15,7 @@ from kubefort.errors import KubefortError
 from kubefort.model import vip, vip_services
 
 from kubefort_agent.vip import client, metrics
+from kubefort_agent.vip.announce import Announcements, Owner
 from kubefort_agent.vip.drain import Drain
 from kubefort_agent.vip.netlink import Kernel
 from kubefort_agent.vip.ownership import remove_all
@@ -68,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                     cleanup(paths["--config"])
             finally:
                 if paths["--services"].exists():
-                    Rules(paths["--run-dir"]).remove()
+                    Rules(paths["--run-dir"]).remove(Announcements(Owner.SERVICES).read())
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":

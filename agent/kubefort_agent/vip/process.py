@@ -33,7 +33,10 @@ class Process:
         self._poll_at = self._services_at = 0.0
 
     def run(self) -> None:
-        """Run until SIGTERM or SIGINT. All addresses are handed over or given up before this returns."""
+        """Run until SIGTERM or SIGINT. All addresses are handed over or given up before this returns.
+
+        SIGINT means a restart (see kubefort-vip.service), so Service addresses of BGP pools remain announced.
+        """
         self._denied = realtime.enter()
         for warning in self._denied:
             log(4, warning)
@@ -101,9 +104,10 @@ class Process:
         if (signal.SIGTERM in numbers or signal.SIGINT in numbers) and not self._stopping:
             self._stopping = True
             realtime.notify("STOPPING=1")
-            for part in (self._api, self._services):
-                if part is not None:
-                    part.stop(now)
+            if self._api is not None:
+                self._api.stop(now)
+            if self._services is not None:
+                self._services.stop(now, restart=signal.SIGTERM not in numbers)
 
     def _start_parts(self) -> None:
         """Start each part whose file has appeared. An invalid file of one part does not stop the other."""

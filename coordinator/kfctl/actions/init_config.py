@@ -89,7 +89,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
         vip = msgspec.structs.replace(vip, address=options.vip) if vip else VirtualIP(address=options.vip)
     pool = cluster.service_load_balancer
     if options.service_addresses:
-        pool = msgspec.structs.replace(pool or ServiceLoadBalancer(()), addresses=options.service_addresses)
+        pool = (pool or ServiceLoadBalancer()).with_layer2(options.service_addresses)
     sizes = cluster.node_cidr_mask_size
     if options.node_cidr_mask_size_ipv4:
         sizes = msgspec.structs.replace(sizes, ipv4=options.node_cidr_mask_size_ipv4)

@@ -152,7 +152,7 @@ def _service_addresses(overview: Overview) -> str:
     if pool is None:
         return ""
     in_use = {each.address for each in overview.service_addresses}
-    parts = [columns([("Service addresses", f"{', '.join(pool.addresses)} ({len(in_use)} in use)")])]
+    parts = [columns([("Service addresses", f"{', '.join(pool.ranges())} ({len(in_use)} in use)")])]
     disconnected = {host.name for host in overview.hosts if not host.connected}
     rows = [
         (

@@ -191,10 +191,11 @@ def _settings(old: Cluster, request: RestoreRequest, planes: list[HostRecord], *
         raise InvalidInput("the cluster has no virtual IP", "omit --vip, and add one with `kfctl apply` afterwards")
     elif vip is not None and vip.mode == "layer2" and moved and not _is_local(request, vip.address):
         stale["--vip"] = f"the virtual IP {vip.address}"
+    ranges = pool.ranges("layer2") if pool else ()
     if request.service_addresses:
-        pool = replace(pool or ServiceLoadBalancer(()), addresses=request.service_addresses)
-    elif pool and moved and not any(_is_local(request, str(parse_range(each).first)) for each in pool.addresses):
-        stale["--service-addresses"] = f"the Service addresses {', '.join(pool.addresses)}"
+        pool = (pool or ServiceLoadBalancer()).with_layer2(request.service_addresses)
+    elif ranges and moved and not any(_is_local(request, str(parse_range(each).first)) for each in ranges):
+        stale["--service-addresses"] = f"the Service addresses {', '.join(ranges)}"
     if stale:
         raise Refused(
             f"this host ({request.facts.address}) is on another network than {' and '.join(stale.values())}",

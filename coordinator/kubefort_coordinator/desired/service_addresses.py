@@ -20,12 +20,20 @@ SERVICE_FIELDS = ("service_addresses", "service_key", "other_service_keys")
 
 
 def by_node(addresses: Iterable[ServiceAddress]) -> dict[str, list[ServiceAddress]]:
-    """Return advertise address → the Service addresses that concern this node."""
+    """Return advertise address → the Service addresses that concern this node.
+
+    The announcers of a BGP address do not know of each other, so a change concerns only those that come or go.
+    """
     found: dict[str, list[ServiceAddress]] = {}
     for each in addresses:
         for node in (*each.candidates, *each.draining):
-            found.setdefault(node, []).append(each)
+            found.setdefault(node, []).append(_alone(each, node) if each.bgp else each)
     return found
+
+
+def _alone(entry: ServiceAddress, node: str) -> ServiceAddress:
+    candidates, draining = ((node,), ()) if node in entry.candidates else ((), (node,))
+    return msgspec.structs.replace(entry, candidates=candidates, draining=draining)
 
 
 def with_addresses(spec: NodeSpec, record: ClusterRecord, addresses: Iterable[ServiceAddress]) -> NodeSpec:

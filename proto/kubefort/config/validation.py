@@ -35,7 +35,15 @@ from kubefort.model.cluster import (
     Taint,
     VirtualIP,
 )
-from kubefort.model.service_addresses import MAX_POOL, AddressRange, parse_range, usable_addresses
+from kubefort.model.service_addresses import (
+    DEFAULT_POOL,
+    MAX_POOL,
+    MAX_POOLS,
+    AddressRange,
+    ServiceLoadBalancer,
+    parse_range,
+    usable_addresses,
+)
 from kubefort.model.versions import NEWEST, parse
 from kubefort.system import signatures
 
@@ -295,14 +303,20 @@ def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     ipvs = cluster.kube_proxy.get("ipvs")
     if needs_strict_arp(cluster) and isinstance(ipvs, dict) and ipvs.get("strictARP") is False:
         yield Problem("kubeProxy.ipvs.strictARP", "must be true, or every node answers for every address of the pool")
-    if not 1 <= len(pool.addresses) <= 256:
+    if not 1 <= len(pool.ranges()) <= 256 or len(pool.pools) > MAX_POOLS:
+        expected = f"needs 1 to 256 entries such as {_RANGE_EXAMPLES}, in at most {MAX_POOLS} pools"
         yield Problem(
-            f"{_POOL}.addresses", f"needs 1 to 256 entries such as {_RANGE_EXAMPLES}; to turn it off, set {_POOL}: null"
+            f"{_POOL}.{'pools' if pool.pools else 'addresses'}", f"{expected}; to turn it off, set {_POOL}: null"
         )
         return
+    yield from _named_pools(cluster, pool)
+    lists = {
+        "addresses": pool.addresses,
+        **{f"pools[{n}].addresses": each.addresses for n, each in enumerate(pool.pools)},
+    }
     taken, size = dict(_taken(cluster, hosts)), 0
-    for number, text in enumerate(pool.addresses):
-        path = f"{_POOL}.addresses[{number}]"
+    for entry, text in ((f"{key}[{n}]", text) for key, texts in lists.items() for n, text in enumerate(texts)):
+        path = f"{_POOL}.{entry}"
         try:
             found = parse_range(text)
         except ValueError as error:
@@ -310,11 +324,34 @@ def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
             continue
         size += found.size
         if size > MAX_POOL:
-            yield Problem(path, f"{text} makes the pool larger than {MAX_POOL} addresses; for IPv6, use a /120")
+            yield Problem(path, f"{text} makes the pools larger than {MAX_POOL} addresses; for IPv6, use a /120")
             return
         yield from _range_problems(cluster, path, text, found)
         yield from (Problem(path, f"{text} overlaps {what}") for what, other in taken.items() if found.overlaps(other))
-        taken[f"addresses[{number}] ({text})"] = found
+        taken[f"{entry} ({text})"] = found
+
+
+def _named_pools(cluster: Cluster, settings: ServiceLoadBalancer) -> Iterator[Problem]:
+    if settings.interface and not settings.addresses:
+        yield Problem(f"{_POOL}.interface", f"applies only to {_POOL}.addresses; set it in the pool that needs it")
+    names = {DEFAULT_POOL: f"{_POOL}.addresses"} if settings.addresses else {}
+    peers = {":" in each.address for each in cluster.bgp.peers} if cluster.bgp else set()
+    for number, pool in enumerate(settings.pools):
+        path = f"{_POOL}.pools[{number}]"
+        if not re.fullmatch(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", pool.name):
+            yield Problem(f"{path}.name", f'"{pool.name}" must be 1 to 63 lowercase letters, digits or hyphens')
+        elif names.setdefault(pool.name, path) != path:
+            yield Problem(f"{path}.name", f'"{pool.name}" is also the name of {names[pool.name]}')
+        if not pool.addresses:
+            yield Problem(f"{path}.addresses", f"needs an entry such as {_RANGE_EXAMPLES}")
+        if pool.interface and pool.mode == "bgp":
+            yield Problem(f"{path}.interface", "applies only to a pool with mode: layer2")
+        elif pool.interface and not re.fullmatch(r"[^\s/:]{1,15}", pool.interface):
+            yield Problem(f"{path}.interface", f'"{pool.interface}" is not a valid interface name')
+        # Not an error, because `kfctl apply` changes the pools and `bgp` in separate steps.
+        for ipv6 in sorted({":" in each for each in pool.addresses} - peers) if pool.mode == "bgp" else ():
+            message = f"no node announces the pool until bgp.peers has an IPv{6 if ipv6 else 4} peer"
+            yield Problem(f"{path}.mode", message, "warning")
 
 
 def _range_problems(cluster: Cluster, path: str, text: str, found: AddressRange) -> Iterator[Problem]:

@@ -66,6 +66,7 @@ class Reason(enum.StrEnum):
 
     # Of Service addresses. All but the last are also reasons of Events on the Service.
     POOL_EXHAUSTED = "AddressPoolExhausted"
+    UNKNOWN_POOL = "UnknownAddressPool"
     ADDRESS_IN_USE = "AddressInUse"
     ADDRESS_NOT_IN_POOL = "AddressNotInPool"
     INVALID_ADDRESS_REQUEST = "InvalidAddressRequest"

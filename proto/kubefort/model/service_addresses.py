@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import functools
 import ipaddress
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from kubefort.model.bgp import AddressMode
 from kubefort.model.document import Document
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -22,6 +25,7 @@ ALL_NETWORKS = ("0.0.0.0/0", "::/0")
 MAX_CANDIDATES = 3
 MAX_ANNOUNCERS = 8
 """The most nodes that announce one address over BGP. Routers limit the paths of a route, often to 8 or 16."""
+MAX_POOLS = 100
 MAX_POOL = 4096
 """The most addresses in all pools together. It bounds the coordinator state, a spec, and a host's report."""
 
@@ -33,7 +37,7 @@ class AddressPool(Document, frozen=True):
     """The name by which the annotation `kubefort.io/address-pool` selects the pool."""
     addresses: tuple[str, ...]
     """Unused addresses: ranges (`FIRST-LAST`), CIDRs or single addresses, of either IP family."""
-    mode: Literal["layer2", "bgp"] = "layer2"
+    mode: AddressMode = "layer2"
     """With `layer2`, one node in the network of an address answers for it. With `bgp`, up to 8 nodes announce it."""
     auto_assign: bool = True
     """Whether Services that request neither a pool nor an address get addresses from this pool."""
@@ -69,6 +73,13 @@ class ServiceLoadBalancer(Document, frozen=True):
     def ranges(self, mode: str = "") -> tuple[str, ...]:
         """Return the entries of all pools, or of those with this mode."""
         return tuple(text for pool in self.all_pools if mode in ("", pool.mode) for text in pool.addresses)
+
+    def with_layer2(self, addresses: tuple[str, ...]) -> ServiceLoadBalancer:
+        """Return the settings with these addresses in the first layer 2 pool, which is added if there is none."""
+        first = next((pool for pool in self.pools if pool.mode == "layer2"), None)
+        if self.addresses or first is None:
+            return replace(self, addresses=addresses)
+        return replace(self, pools=tuple(replace(p, addresses=addresses) if p is first else p for p in self.pools))
 
 
 class ServiceAddress(Document, frozen=True):

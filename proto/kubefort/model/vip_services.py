@@ -41,6 +41,17 @@ class SharedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         _require_interface(self.interface or "none")
 
 
+class AnnouncedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
+    """A Service address of a BGP pool. If it is `leaving`, other nodes are to replace this one."""
+
+    address: str
+    local: bool = False
+    leaving: bool = False
+
+    def __post_init__(self) -> None:
+        _require_addresses(self.address)
+
+
 class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The Service addresses of one host, /etc/kubefort/vip-services.json.
 
@@ -51,6 +62,7 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         preempt_delay_s: How long a host that returns waits before it takes its addresses back.
         unresponsive_s: How long nft may run, and how long the agent may leave the Forwarding file untouched before the
             endpoints of Local Services are unknown.
+        announced: The addresses of BGP pools. Left out if there are none, so that an older kubefort-vip reads the file.
     """
 
     interface: str
@@ -63,6 +75,7 @@ class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     drain_s: float = float(vip.DRAIN_S)
     preempt_delay_s: float = 5.0
     unresponsive_s: float = vip.RESET_AFTER_S
+    announced: tuple[AnnouncedAddress, ...] | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         _require_interface(self.interface)
@@ -89,7 +102,7 @@ class ServicesStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the Service addresses in kubefort-vip. See kubefort.model.status.ServiceAddressStatus.
 
     Attributes:
-        draining: The addresses that this host handed over less than `drain_s` ago.
+        draining: The addresses that this host handed over less than `drain_s` ago, or announces as LEAVING.
         forwarding: Address → the former holder to which this host forwards connections that it does not know.
         rejected: The number of rejected advertisements by cause, as in VipStatus.
     """

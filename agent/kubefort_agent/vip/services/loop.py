@@ -12,12 +12,14 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import vip_services
+from kubefort.model.bgp import Preference
 from kubefort.model.vip import VipRequest
 from kubefort.model.vip_services import Forwarding, ServicesFile, ServicesReply, ServicesStatus
 
 from kubefort_agent.vip import arp, codec
 from kubefort_agent.vip.netlink import AddressRemoved, Kernel
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
+from kubefort_agent.vip.services.announcer import Announcer
 from kubefort_agent.vip.services.election import UNABLE, Election, Entry
 from kubefort_agent.vip.services.group import ServiceGroup
 from kubefort_agent.vip.services.responder import Responder
@@ -46,6 +48,7 @@ class Services:
         self._group = ServiceGroup(run_dir, state_dir)
         self._group.configure(config, self._election.peers)
         self._rules = Rules(run_dir)
+        self._announcer, self._guarded = Announcer(), frozenset[str]()
         self._kernel = Kernel()
         self._sockets: VrrpSockets | None = None
         self._responders: dict[tuple[str, int], Responder] = {}
@@ -58,7 +61,7 @@ class Services:
         self._stop_at: float | None = None
         self._gateways: dict[bytes, bytes] | None = None
         self._load_warning = self._link_warning = ""
-        self._stalled = self.done = False
+        self._stalled = self._withdrawing = self.done = False
         self._status = StatusServer(run_dir / vip_services.SOCKET_PATH.name, self._command)
 
     @property
@@ -70,15 +73,15 @@ class Services:
         numbers += [responder.fileno() for responder in self._responders.values()]
         return numbers if self._rules.fileno() < 0 else [*numbers, self._rules.fileno()]
 
-    def stop(self, now: float) -> None:
-        """Start to hand all addresses over."""
+    def stop(self, now: float, *, restart: bool = False) -> None:
+        """Start to hand all addresses over. For a `restart`, those of BGP pools remain announced."""
         if self._stop_at is None:
-            self._stop_at = now + _HAND_OVER_S
+            self._stop_at, self._withdrawing = now + _HAND_OVER_S, not restart
             self._rank(now)
 
     def close(self) -> None:
         self._close_all()
-        self._rules.remove()
+        self._rules.remove(self._announcer.routes)
 
     def abandon(self) -> None:
         """Close without waiting for nft, because the process goes on. The next instance replaces the rules."""
@@ -100,6 +103,7 @@ class Services:
             self._run(now, asked, tick=tick)
         self._status.step(now, ready)
         self.deadline = min(self._tick_at, self._decide_at, self._repeats[0][0] if self._repeats else self._tick_at)
+        self.deadline = min(self.deadline, self._announcer.deadline)
         if self._sockets is not None:
             self.deadline = min(self.deadline, self._group.deadline)
 
@@ -135,7 +139,12 @@ class Services:
                 responder.send([arp.answer(responder.link.mac, frame)])
         while self._repeats and now >= self._repeats[0][0]:
             self._announce(self._repeats.pop(0)[1], forms=1)
-        if self._stop_at is not None and not self.done and (now >= self._stop_at or not self._held()):
+        if now >= self._announcer.deadline:
+            self._update_rules(now)
+            self._announcer.step(now, guarded=self._rules.settled)
+            self._update_rules(now)
+        withdrawing = self._withdrawing and self._announcer.routes
+        if self._stop_at is not None and not self.done and (now >= self._stop_at or not (self._held() or withdrawing)):
             if self._sockets is not None:
                 self._group.send(self._sockets, now, leaving=True)
             self._close_sockets()
@@ -169,9 +178,10 @@ class Services:
             second = peer.second_address if peer else (self._gateways or {}).get(address, b"")
             if len(gateway := node if len(node) == len(address) else second) == len(address):
                 gateways[address] = gateway
-        if gateways != self._gateways or previous != self._rules.forwarded:
-            self._gateways = gateways
-            self._rules.want(ruleset(self.config.addresses, gateways), previous, self.config.unresponsive_s)
+        guarded = frozenset((*self._announcer.routes, *(each.address for each in self.config.announced or ())))
+        if gateways != self._gateways or previous != self._rules.forwarded or guarded != self._guarded:
+            self._gateways, self._guarded = gateways, guarded
+            self._rules.want(ruleset(self.config.addresses, gateways, guarded), previous, self.config.unresponsive_s)
             if self._rules.step(now):
                 self._decide_at = 0.0
 
@@ -227,7 +237,7 @@ class Services:
             log(4, self._load_warning)
             return
         old = self.config
-        config = config or msgspec.structs.replace(old, addresses=())
+        config = config or msgspec.structs.replace(old, addresses=(), announced=())
         if (config.source, config.vrid, config.interface) != (old.source, old.vrid, old.interface):
             self._close_sockets()
             self._election = Election(config)
@@ -245,6 +255,9 @@ class Services:
             able, present = address in ready or address in unsure, reachable and self._stop_at is None
             sure = address in ready and (self._fresh or not entry.config.local)
             self._election.set_ability(now, entry, able=able, sure=sure, present=present)
+        self._announcer.want(
+            now, self.config, Forwarding() if self._withdrawing else self._forwarding, fresh=self._fresh
+        )
         self.deadline = self._decide_at = 0.0
 
     def _open(self, now: float) -> None:
@@ -272,7 +285,7 @@ class Services:
     def _open_one(self, now: float, name: str, size: int, addresses: list[bytes]) -> None:
         """Open the responder for addresses of `size` bytes, or with 0 the sockets for advertisements."""
         if not name:
-            raise Unavailable(f"{codec.text(addresses[0])} is in no local subnet; set serviceLoadBalancer.interface")
+            raise Unavailable(f"{codec.text(addresses[0])} is in no local subnet; set `interface` in its pool")
         if (name, size) not in self._responders and (size or self._sockets is None):
             link = self._kernel.link(name)
             if link is None or not link.up:
@@ -323,10 +336,14 @@ class Services:
 
     def _command(self, client: Client, request: VipRequest) -> None:
         now, entries, auth = monotonic(), self._election.entries.values(), self.config.auth
+        routes, able = self._announcer.routes, self._forwarding.ready | self._forwarding.unsure
+        warnings = (self._load_warning, self._link_warning, self._rules.warning, self._announcer.warning)
         status = ServicesStatus(
-            held=_texts(self._held()),
-            draining=_texts(entry for entry in entries if entry.handed_over and now < entry.drain_until),
-            unable=_texts(entry for entry in entries if entry.rank == UNABLE),
+            held=_texts(self._held()) + tuple(each for each in routes if routes[each] != Preference.LEAVING),
+            draining=_texts(entry for entry in entries if entry.handed_over and now < entry.drain_until)
+            + tuple(each for each in routes if routes[each] == Preference.LEAVING),
+            unable=_texts(entry for entry in entries if entry.rank == UNABLE)
+            + tuple(each.address for each in self.config.announced or () if each.address not in able),
             conflicts={entry.config.address: entry.foreign.hex(":") for entry in entries if entry.in_conflict(now)},
             forwarding={codec.text(address): codec.text(node) for address, node in self._rules.forwarded.items()},
             silent_peers=tuple(codec.text(node) for node, peer in self._election.peers.items() if not peer.expires),
@@ -335,7 +352,7 @@ class Services:
             sent=self._group.sent,
             received=self._group.received,
             rejected=self._group.rejected,
-            warnings=tuple(each for each in (self._load_warning, self._link_warning, self._rules.warning) if each),
+            warnings=tuple(filter(None, warnings)),
         )
         client.reply(ServicesReply(ok=request.command == "status", status=status))
 

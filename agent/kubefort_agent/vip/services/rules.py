@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import select
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from kubefort.model.vip_services import SharedAddress
@@ -25,18 +25,31 @@ _KILL_WAIT_S = 0.05
 _RETRY_S = 10.0
 
 
-def ruleset(addresses: Iterable[SharedAddress], gateways: Mapping[bytes, bytes]) -> str:
-    """Build the script that replaces the rules. `gateways` maps a Service address to that of its former holder."""
+def ruleset(
+    addresses: Iterable[SharedAddress], gateways: Mapping[bytes, bytes], announced: Collection[str] = ()
+) -> str:
+    """Build the script that replaces the rules.
+
+    `gateways` maps a Service address to that of its former holder. `announced` are the addresses of BGP pools.
+    """
     usable = [each for each in addresses if each.interface]
     return "".join(
-        _table(family, [each for each in usable if (":" in each.address) == (size == 16)], gateways, size)
+        _table(
+            family,
+            [each for each in usable if (":" in each.address) == (size == 16)],
+            gateways,
+            sorted(each for each in announced if (":" in each) == (size == 16)),
+            size,
+        )
         for family, size in (("ip", 4), ("ip6", 16))
     )
 
 
-def _table(family: str, addresses: list[SharedAddress], gateways: Mapping[bytes, bytes], size: int) -> str:
+def _table(
+    family: str, addresses: list[SharedAddress], gateways: Mapping[bytes, bytes], announced: list[str], size: int
+) -> str:
     table = f"table {family} {TABLE}"
-    if not addresses:
+    if not addresses and not announced:
         return f"{table} {{ }}\ndelete {table}\n"
     moved: dict[bytes, list[str]] = {}
     for address, gateway in gateways.items():
@@ -49,10 +62,16 @@ def _table(family: str, addresses: list[SharedAddress], gateways: Mapping[bytes,
         f"{family} dscp != {FORWARDED_DSCP} {family} dscp set {FORWARDED_DSCP} dup to {text(gateway)} drop"
         for gateway, members in moved.items()
     ]
-    if size == 16:
+    if size == 16 and addresses:
         # The responder answers these. The kernel would try to route them.
         early.append(f"icmpv6 type nd-neighbor-solicit {ours} fib daddr type != local drop")
     lines = "\n    ".join(early)
+    forward, local = f"{ours} iifname {{ {names} }} jump unused" if addresses else "", ""
+    if announced:
+        routed = f"{family} daddr {{ {', '.join(announced)} }}"
+        forward += f"\n    {routed} jump unused"
+        # In IPVS mode the address is local. IPVS has taken the packets for its ports before this priority.
+        local = f"chain input {{\n    type filter hook input priority 200\n    iif != lo {routed} jump unused\n  }}"
     # The first chain runs between conntrack and DNAT. The second sees only packets that kube-proxy did not translate
     # or reject, which would be sent to the network again in search of the address.
     return f"""{table} {{ }}
@@ -69,8 +88,9 @@ flush {table}
   }}
   chain forward {{
     type filter hook forward priority 20
-    {ours} iifname {{ {names} }} jump unused
+    {forward}
   }}
+  {local}
 }}
 """
 
@@ -95,6 +115,11 @@ class Rules:
     def fileno(self) -> int:
         return self._descriptor
 
+    @property
+    def settled(self) -> bool:
+        """Return whether nft has finished with the last `want`, successfully or not."""
+        return self._wanted == self._started and (self._child <= 0 or bool(self.warning))
+
     def want(self, script: str, forwarded: dict[bytes, bytes], timeout: float = _TIMEOUT_S) -> None:
         self._wanted, self._timeout = (script, forwarded), timeout
 
@@ -109,10 +134,10 @@ class Rules:
                 self.forwarded = self._started[1]
         return self.forwarded != before
 
-    def remove(self) -> None:
-        """Delete the rules, and wait for that."""
+    def remove(self, announced: Collection[str] = ()) -> None:
+        """Delete the rules, except those for addresses that remain announced, and wait for that."""
         self.wait()
-        self.want(ruleset((), {}), {})
+        self.want(ruleset((), {}, announced), {})
         self.step(0.0)
         self.wait()
 
@@ -155,7 +180,7 @@ class Rules:
         return self._child > 0
 
     def _warn(self, cause: str) -> None:
-        warning = cause and f"{cause}: open connections break when a Service address moves here"
+        warning = cause and f"{cause}: unused ports are not refused, and connections break when an address moves here"
         if warning and warning != self.warning:
             log(4, warning)
         self.warning = warning

@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 
 from kubefort.model.document import Object
-from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, SHARING_ANNOTATION, parse_address
+from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, POOL_ANNOTATION, SHARING_ANNOTATION, parse_address
 from kubefort.model.versions import NO_BALANCERS
 
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient, readiness
@@ -56,6 +56,7 @@ class Service:
         own_status: Whether Kubefort wrote that status.
         claimed_in: An annotation that gives it to another load balancer, or "".
         unproxied: The label that makes kube-proxy ignore it, or "".
+        pool: The name of the requested pool, not validated.
     """
 
     key: str
@@ -78,6 +79,7 @@ class Service:
     own_status: bool = False
     claimed_in: str = ""
     unproxied: str = ""
+    pool: str = ""
 
     @property
     def namespace(self) -> str:
@@ -142,6 +144,7 @@ def service_of(found: Object) -> Service | None:
         own_status=own_status,
         claimed_in=next(claims, ""),
         unproxied=next((name for name in _UNPROXIED if name in (metadata.get("labels") or {})), ""),
+        pool=annotations.get(POOL_ANNOTATION, "").strip()[:_MAX_TEXT],
     )
 
 

@@ -12,7 +12,9 @@ from dataclasses import dataclass, field
 from kubefort.model.health import Problem, Reason
 from kubefort.model.service_addresses import (
     ADDRESSES_ANNOTATION,
+    POOL_ANNOTATION,
     SHARING_ANNOTATION,
+    AddressPool,
     ServiceLoadBalancer,
     parse_address,
     usable_addresses,
@@ -43,11 +45,12 @@ def allocate(
     recorded: Mapping[str, str],
     reserved: Collection[str],
 ) -> Allocation:
-    """Give out the pool's addresses, to older Services first.
+    """Give out the pools' addresses, to older Services first.
 
     `recorded` maps each address to the Service that had it first. `reserved` addresses belong to hosts or to the API.
     """
-    usable = dict.fromkeys(each for each in usable_addresses(pool.addresses if pool else ()) if each not in reserved)
+    pools = {each.name: each for each in (pool.all_pools if pool else ())}
+    usable = {a: name for name, each in pools.items() for a in usable_addresses(each.addresses) if a not in reserved}
     result, wants = Allocation(), list[_Want]()
     foreign: set[str] = set()
     for service in sorted(services, key=lambda each: (each.created, each.key)):
@@ -67,7 +70,7 @@ def allocate(
             foreign.update(service.ingress)
             if left:
                 result.problems.append(problem(service.key, Reason.LEFT_TO_OTHER, left))
-    _Allocator(usable, recorded, foreign).run(wants, result)
+    _Allocator(pools, usable, recorded, foreign).run(wants, result)
     return result
 
 
@@ -157,13 +160,22 @@ def _why_not_shared(one: _Want, other: _Want, address: str) -> str:
 
 
 class _Allocator:
-    def __init__(self, usable: Mapping[str, None], recorded: Mapping[str, str], foreign: set[str]) -> None:
-        self._usable, self._recorded, self._foreign = usable, recorded, foreign
+    """`usable` maps each address to the name of its pool."""
+
+    def __init__(
+        self,
+        pools: Mapping[str, AddressPool],
+        usable: Mapping[str, str],
+        recorded: Mapping[str, str],
+        foreign: set[str],
+    ) -> None:
+        self._pools, self._usable, self._recorded, self._foreign = pools, usable, recorded, foreign
+        self._automatic = [name for name, pool in pools.items() if pool.auto_assign]
         self._free = dict(usable)
         self._owners: dict[str, list[_Want]] = {}
         self._by_sharing_key: dict[tuple[str, int], dict[str, None]] = {}
-        self._families = {_family(each) for each in usable}
-        self._unrequested: dict[int, list[str]] = {4: [], 6: []}
+        self._families = {(name, _family(address)) for address, name in usable.items()}
+        self._unrequested: dict[tuple[str, int], list[str]] = {key: [] for key in self._families}
 
     def run(self, wants: list[_Want], result: Allocation) -> None:
         before: dict[str, list[str]] = {}
@@ -180,7 +192,7 @@ class _Allocator:
         requested = {address for want in wants for address in want.requests.values()}
         for address in reversed(self._free):
             if address not in requested:
-                self._unrequested[_family(address)].append(address)
+                self._unrequested[self._usable[address], _family(address)].append(address)
         for want in wants:
             result.problems += self._complete(want)
             got = (want.got[family] for family in want.service.families if family in want.got)
@@ -198,7 +210,13 @@ class _Allocator:
                     self._by_sharing_key.setdefault((want.service.sharing_key, family), {})[address] = None
 
     def _fits(self, want: _Want, address: str) -> bool:
-        return address in self._free or (address in self._owners and not self._objection(want, address))
+        available = address in self._free or (address in self._owners and not self._objection(want, address))
+        return available and self._in_pool(want, address)
+
+    def _in_pool(self, want: _Want, address: str) -> bool:
+        """With an unknown pool, any will do: a typing error or a renamed pool must not take an address away."""
+        name = self._usable.get(address)
+        return name is not None and (want.service.pool == name or want.service.pool not in self._pools)
 
     def _objection(self, want: _Want, address: str) -> str:
         return next(filter(None, (_why_not_shared(want, each, address) for each in self._owners.get(address, ()))), "")
@@ -206,28 +224,40 @@ class _Allocator:
     def _complete(self, want: _Want) -> Iterator[Problem]:
         """Give a Service the addresses that it lacks. With RequireDualStack, it gets all of them or none."""
         service = want.service
+        if service.pool and service.pool not in self._pools:
+            message = f"the pool {service.pool[:63]!a} in the annotation {POOL_ANNOTATION} does not exist"
+            yield problem(service.key, Reason.UNKNOWN_POOL, f"{message}; expected one of {', '.join(self._pools)}")
+            return
         chosen = {family: want.requests.get(family) or self._next(want, family) for family in want.missing}
         failed = [family for family, address in chosen.items() if not self._fits(want, address)]
         if not (failed and service.needs_all):
             self._take(want, chosen.values())
         for family in failed:
+            names = [service.pool] if service.pool else self._automatic
+            where = f"the pool {names[0]}" if len(names) == 1 else "the set of pools with autoAssign"
             if address := want.requests.get(family):
-                if address in self._usable:
+                if self._in_pool(want, address):
                     parts = (f"{address} is in use by another Service", self._objection(want, address))
                     yield problem(service.key, Reason.ADDRESS_IN_USE, "; ".join(filter(None, parts)))
                 else:
-                    yield problem(service.key, Reason.ADDRESS_NOT_IN_POOL, f"{address} is not an address of the pool")
-            elif family in self._families:
-                yield problem(service.key, Reason.POOL_EXHAUSTED, f"the pool has no free IPv{family} address")
+                    message = f"{address} is not an address of {where if service.pool else 'any pool'}"
+                    yield problem(service.key, Reason.ADDRESS_NOT_IN_POOL, message)
+            elif any((name, family) in self._families for name in names):
+                yield problem(service.key, Reason.POOL_EXHAUSTED, f"{where} has no free IPv{family} address")
             elif service.needs_all or not want.got:
-                yield problem(service.key, Reason.POOL_EXHAUSTED, f"the pool has no IPv{family} addresses")
+                other = any(found == family for _, found in self._families)
+                remedy = f"; choose another pool with the annotation {POOL_ANNOTATION}" if other else ""
+                yield problem(service.key, Reason.POOL_EXHAUSTED, f"{where} has no IPv{family} addresses{remedy}")
 
     def _next(self, want: _Want, family: int) -> str:
         """Return an address that the Service can share, or the first free one that no Service requests, or ""."""
         for address in self._by_sharing_key.get((want.service.sharing_key, family), ()):
             if self._fits(want, address):
                 return address
-        stack = self._unrequested[family]
-        while stack and stack[-1] not in self._free:
-            stack.pop()
-        return stack[-1] if stack else ""
+        for name in [want.service.pool] if want.service.pool else self._automatic:
+            stack = self._unrequested.get((name, family), [])
+            while stack and stack[-1] not in self._free:
+                stack.pop()
+            if stack:
+                return stack[-1]
+        return ""

@@ -7,19 +7,30 @@ import ipaddress
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from kubefort.errors import InvalidInput
+from kubefort.model.bgp import peers_of
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.service_addresses import ALL_NETWORKS, MAX_CANDIDATES, ServiceAddress, ServiceLoadBalancer, in_pool
+from kubefort.model.service_addresses import (
+    ALL_NETWORKS,
+    MAX_ANNOUNCERS,
+    MAX_CANDIDATES,
+    ServiceAddress,
+    ServiceLoadBalancer,
+    in_pool,
+    pool_of,
+)
 from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes.services import Endpoints, NodeState, Service
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.cluster.services.allocation import allocate
-from kubefort_coordinator.cluster.services.placement import Demand, Member, place
+from kubefort_coordinator.cluster.services.placement import Demand, Member, place, spread
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import second_address
 from kubefort_coordinator.desired.service_addresses import by_node, in_term
 from kubefort_coordinator.desired.service_progress import Lapse
 from kubefort_coordinator.state.records import HostRecord, ServicesRecord
+
+_ZONE = "topology.kubernetes.io/zone"
 
 
 def require_no_host_address(
@@ -30,7 +41,7 @@ def require_no_host_address(
         for address in (host.address, *host.facts.addresses):
             if in_pool(pool, address) and not in_pool(old, address):
                 raise InvalidInput(
-                    f"serviceLoadBalancer.addresses: {address} is an address of host {host.name}",
+                    f"serviceLoadBalancer: {address} is an address of host {host.name}",
                     "choose unused addresses and re-run the command",
                 )
 
@@ -50,18 +61,26 @@ def decide(
     reserved = {address for host in hosts for address in (host.address, second_address(record.cluster, host) or "")}
     allocation = allocate(pool, services.values(), {each.address: each.service for each in old.values()}, reserved)
     owners = {each: allocation.owners[each][0] for addresses in allocation.addresses.values() for each in addresses}
-    before = {address: old.get(address) or ServiceAddress(address, owner.key) for address, owner in owners.items()}
+    routed = {each for each in owners if (found := pool_of(pool, each)) and found.mode == "bgp"}
+    old = {address: entry for address, entry in old.items() if entry.bgp == (address in routed)}
+    before = {each: old.get(each) or ServiceAddress(each, owners[each].key, bgp=each in routed) for each in owners}
     trusted = {host.address: host for host in hosts if host.stage == "node" and host.key_hashes and not host.leaving}
     reports, new = holders.Reports(coordinator), list[ServiceAddress]()
     _track_lapses(coordinator, trusted.values(), nodes, by_node(old.values()))
     members = [*_members(coordinator, trusted, nodes, reports)]
-    in_network = _networks(coordinator, members)
+    in_network, with_peer = _networks(coordinator, members), _with_peer(coordinator, trusted.values())
     demands = [
-        _demand(before[address], in_network(address), endpoints[owner.key] if owner.local else None)
+        _demand(
+            before[address],
+            with_peer[":" in address] if address in routed else in_network(address),
+            endpoints[owner.key] if owner.local else None,
+        )
         for address, owner in owners.items()
         if not owner.local or owner.key in endpoints
     ]
-    placed, staying = place(members, demands), {each.address for each in members if each.ready and not each.leaving}
+    placed = place(members, [each for each in demands if each.address not in routed])
+    placed |= spread(members, [each for each in demands if each.address in routed])
+    staying = {each.address for each in members if each.ready and not each.leaving}
     for address, owner in owners.items():
         entry = replace(
             before[address],
@@ -70,8 +89,13 @@ def decide(
             health_check_node_port=owner.health_check_node_port,
         )
         candidates = placed.get(address, entry.candidates)
-        if candidates != entry.candidates or address not in old:
+        if changed := candidates != entry.candidates or address not in old:
             coordinator.services.changed[address] = coordinator.monotonic()
+        if entry.bgp:
+            dropped = (node for node in (*entry.candidates, *entry.draining) if node in trusted)
+            new.append(_with_announcers(replace(entry, candidates=candidates), dropped, reports))
+            continue
+        if changed:
             # The time keeps the revision rising if the address was free in between, or the state was restored.
             entry = replace(entry, revision=max(entry.revision + 1, int(coordinator.clock())))
         # The holder forwards connections only to a node that shares the address, and they can last for days.
@@ -94,6 +118,21 @@ def decide(
     if complete:
         progress.leaving = frozenset(host.name for host in hosts if host.cordon is not None)
     return allocation.addresses
+
+
+def _with_announcers(entry: ServiceAddress, former: Iterable[str], reports: holders.Reports) -> ServiceAddress:
+    """Let former announcers keep their route, as the last resort, until a new one is there."""
+    if not entry.candidates or any(each.holds(entry) for each in reports.of(*entry.candidates)):
+        return replace(entry, draining=())
+    draining = [node for node in former if node not in entry.candidates and reports.may_use(node, entry.address)]
+    return replace(entry, draining=tuple(draining[:MAX_ANNOUNCERS]))
+
+
+def _with_peer(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> dict[bool, frozenset[str]]:
+    """Return whether an address is IPv6 → the names of the hosts that have a BGP peer in its family."""
+    settings = coordinator.records.require_cluster().cluster.bgp
+    found = {(host.name, ":" in peer.address) for host in hosts for peer in peers_of(settings, host)}
+    return {ipv6: frozenset(name for name, family in found if family == ipv6) for ipv6 in (False, True)}
 
 
 def _order(entry: ServiceAddress) -> tuple[bool, int, str]:
@@ -154,6 +193,7 @@ def _members(
     coordinator: Coordinator, hosts: Mapping[str, HostRecord], nodes: Mapping[str, NodeState], reports: holders.Reports
 ) -> Iterator[Member]:
     now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
+    bgp = coordinator.records.require_cluster().cluster.bgp
     for host in hosts.values():
         node, lapse = nodes.get(host.name, NodeState()), coordinator.services.lapses.get(host.name)
         if host.role == CONTROL_PLANE or not node.excluded:
@@ -162,7 +202,8 @@ def _members(
             # A node that its peers no longer hear is down, and not just late with its status.
             excused = lapse is not None and coordinator.monotonic() < lapse.until and host.address not in silent
             ready, steady, leaving = node.ready or excused, reachable and lapse is None, host.cordon is not None
-            yield Member(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded)
+            rack = " ".join((host.labels.get(_ZONE, ""), *(peer.address for peer in peers_of(bgp, host))))
+            yield Member(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded, rack)
 
 
 def _store(coordinator: Coordinator, record: ServicesRecord, hosts: list[HostRecord]) -> None:

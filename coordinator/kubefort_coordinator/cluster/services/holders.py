@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import ServiceAddressOverview
-from kubefort.model.service_addresses import ServiceAddress, pool_of
+from kubefort.model.service_addresses import ServiceAddress, in_pool, pool_of
 from kubefort.model.status import ServiceAddressStatus
 from msgspec.structs import replace
 
@@ -38,7 +38,10 @@ def involved(coordinator: Coordinator) -> list[HostRecord]:
 
 @dataclass(frozen=True)
 class Report:
-    """What one host says. If it is not `known`, the host is disconnected and may hold any of its addresses."""
+    """What one host says. If it is not `known`, the host is disconnected and may hold any of its addresses.
+
+    `exported` are the addresses that BIRD sends to a peer, or None if the host has not said.
+    """
 
     name: str
     known: bool
@@ -47,6 +50,16 @@ class Report:
     unable: frozenset[str]
     conflicts: dict[str, str]
     silent_peers: tuple[str, ...]
+    exported: frozenset[str] | None
+
+    def holds(self, entry: ServiceAddress) -> bool:
+        heard = not entry.bgp or self.exported is None or entry.address in self.exported
+        return heard and entry.address in self.held
+
+
+def _exported(coordinator: Coordinator, name: str) -> frozenset[str] | None:
+    status = coordinator.sessions.session(name).status
+    return frozenset(each.partition("/")[0] for each in status.bgp.announced) if status and status.bgp else None
 
 
 class Reports:
@@ -59,13 +72,16 @@ class Reports:
             status = status or ServiceAddressStatus()
             known = session.connections > 0 and session.status is not None
             lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
-            self.by_node[host.address] = Report(host.name, known, *lists, status.conflicts, status.silent_peers)
+            exported = _exported(coordinator, host.name)
+            self.by_node[host.address] = Report(
+                host.name, known, *lists, status.conflicts, status.silent_peers, exported
+            )
 
     def of(self, *nodes: str) -> list[Report]:
         return [self.by_node[node] for node in nodes if node in self.by_node]
 
     def holders(self, entry: ServiceAddress) -> tuple[str, ...]:
-        return tuple(each.name for each in self.of(*entry.candidates, *entry.draining) if entry.address in each.held)
+        return tuple(each.name for each in self.of(*entry.candidates, *entry.draining) if each.holds(entry))
 
     def holder(self, entry: ServiceAddress) -> str:
         """Return the candidate that reports holding an address, or else the preferred one, or ""."""
@@ -104,7 +120,7 @@ def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
 
 
 def faults(coordinator: Coordinator) -> Iterator[Problem]:
-    """Yield a problem for each address that does not have exactly one holder."""
+    """Yield a problem for each address that has no holder, or in a layer 2 pool more than one."""
     reports = Reports(coordinator)
     for entry in coordinator.records.service_addresses():
         if not is_settling(coordinator, entry.address) and (found := _fault(entry, reports)):
@@ -113,6 +129,8 @@ def faults(coordinator: Coordinator) -> Iterator[Problem]:
 
 def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None:
     address, holders, nodes = entry.address, reports.holders(entry), reports.of(*entry.candidates)
+    if entry.bgp:
+        return None if holders or not all(each.known for each in nodes) else _not_announced(entry, nodes)
     if len(holders) > 1:
         return Reason.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}"
     for each in nodes:
@@ -132,6 +150,18 @@ def _fault(entry: ServiceAddress, reports: Reports) -> tuple[Reason, str] | None
     if not nodes:
         return Reason.ADDRESS_NOT_HELD, f"no node holds {address}: no node is Ready and eligible"
     return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} holds {address}"
+
+
+def _not_announced(entry: ServiceAddress, nodes: list[Report]) -> tuple[Reason, str]:
+    address, start = entry.address, f"no node announces {entry.address}"
+    if offering := sorted(each.name for each in nodes if address in each.held):
+        return Reason.ADDRESS_NOT_HELD, f"{start}: no BGP session of {', '.join(offering)} carries the route"
+    if entry.health_check_node_port and all(address in each.unable for each in nodes):
+        return Reason.NO_ELIGIBLE_NODE, f"{start}: no eligible node with a BGP peer has a ready endpoint"
+    if not nodes:
+        peer = f"an IPv{6 if ':' in address else 4} peer in bgp.peers"
+        return Reason.ADDRESS_NOT_HELD, f"{start}: no node that is Ready and eligible has {peer}"
+    return Reason.ADDRESS_NOT_HELD, f"none of {', '.join(sorted(each.name for each in nodes))} announces {address}"
 
 
 def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
@@ -164,13 +194,21 @@ def move_away(coordinator: Coordinator, name: str) -> str:
 
 
 def _unmoved(coordinator: Coordinator, host: HostRecord) -> str:
-    own = by_node(coordinator.records.service_addresses()).get(host.address)
-    if not own or coordinator.sessions.disconnected_for(host.name) > OFFLINE_AFTER_S:
+    if coordinator.sessions.disconnected_for(host.name) > OFFLINE_AFTER_S:
+        return ""
+    own = by_node(coordinator.records.service_addresses()).get(host.address, [])
+    settings = coordinator.records.require_cluster().cluster.service_load_balancer
+    for address in sorted((_exported(coordinator, host.name) or set()) - {each.address for each in own}):
+        if in_pool(settings, address):
+            return f"{host.name} to withdraw {address}"
+    if not own:
         return ""
     if host.name not in coordinator.services.leaving:
         return f"other nodes to be chosen for the Service addresses of {host.name}"
     reports = Reports(coordinator)
     for entry in own:
+        if entry.bgp and entry.draining:
+            return f"another node to announce {entry.address} ({entry.service})"
         if entry.candidates and host.address in entry.draining:
             what, holders = f"{entry.address} ({entry.service})", reports.holders(entry)
             if not holders or host.name in holders:

@@ -3,20 +3,26 @@
 The preferred holder of an address changes only if it must, or if that evens out the load. The backups are the nodes
 that follow it in the order of names. So a node exchanges advertisements with about four others, however many addresses
 and nodes there are. Addresses of Local Services add to that, because they follow their pods.
+
+An address of a BGP pool has several announcers instead, in as many racks as possible. Each change of them can break
+connections, so they change only if one is no longer eligible, or if that adds a node or evens out the racks.
 """
 
 from __future__ import annotations
 
 import bisect
+import itertools
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
-from kubefort.model.service_addresses import MAX_CANDIDATES
+from kubefort.model.service_addresses import MAX_ANNOUNCERS, MAX_CANDIDATES
 
 ENOUGH = 2
 """With fewer eligible nodes than this, nothing could fail over, so the reserve is used too."""
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +34,7 @@ class Member:
             its addresses, and gets others only if no node is steady.
         leaving: Whether an operation is draining it.
         reserve: Whether it is a control plane with the label that excludes it from load balancers.
+        rack: Nodes with the same value may fail together.
     """
 
     name: str
@@ -37,6 +44,7 @@ class Member:
     cordoned: bool = False
     leaving: bool = False
     reserve: bool = False
+    rack: str = ""
 
 
 @dataclass(frozen=True)
@@ -141,8 +149,72 @@ def _candidates(slot: _Slot, members: Mapping[str, Member]) -> tuple[str, ...]:
         if len({slot.choice.rank[each] for each in backups}) == 1 and zlib.crc32(slot.demand.address.encode()) & 1:
             backups.reverse()  # so that a failed node's addresses do not all go to one node
         chosen = [slot.holder, *backups]
-    previous = [members[each] for each in slot.demand.previous if each in members]
+    return _with_unready(chosen, slot.demand, members)[:MAX_CANDIDATES]
+
+
+def _with_unready(chosen: Sequence[str], demand: Demand, members: Mapping[str, Member]) -> tuple[str, ...]:
+    previous = [members[each] for each in demand.previous if each in members]
     if not chosen:  # No node is better, so the open connections keep their address.
-        return tuple(each.address for each in previous if not each.ready or each.name in slot.demand.unready)
+        return tuple(each.address for each in previous if not each.ready or each.name in demand.unready)
     # A node that is not Ready may only be cut off from the API. It stays, last, unless there is a replacement.
-    return (*chosen, *(each.address for each in previous if not each.ready and not each.leaving))[:MAX_CANDIDATES]
+    return (*chosen, *(each.address for each in previous if not each.ready and not each.leaving))
+
+
+def spread(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tuple[str, ...]]:
+    """Return address → the advertise addresses of the nodes that announce it over BGP."""
+    by_address, by_name = {each.address: each for each in members}, {each.name: each for each in members}
+    tiers = {
+        nodes: _tiers(members if nodes is None else (by_name[name] for name in sorted(nodes) if name in by_name))
+        for nodes in {each.nodes for each in demands}
+    }
+    found = {}
+    for demand in demands:
+        chosen: list[Member] = []
+        for tier in tiers[demand.nodes]:
+            if len(chosen) < ENOUGH:
+                chosen += tier.offer(demand)
+            elif len({each.rack for each in chosen}) < ENOUGH:
+                others = [each for each in tier.offer(demand) if each.rack != chosen[0].rack][:ENOUGH]
+                chosen = chosen[: MAX_ANNOUNCERS - len(others)] + others
+        nodes = _with_unready([each.address for each in chosen], demand, by_address)[:MAX_ANNOUNCERS]
+        found[demand.address] = tuple(sorted(nodes))
+    return found
+
+
+class _Tier:
+    """Ready nodes that are equally suitable. The cost of `offer` does not depend on their number."""
+
+    def __init__(self, members: Iterable[Member], *, any_steady: bool) -> None:
+        self._members = {each.address: each for each in members}
+        self._new: dict[str, list[Member]] = {}
+        for each in self._members.values():
+            if each.steady or not any_steady:
+                self._new.setdefault(each.rack, []).append(each)
+        self._racks = sorted(self._new, key=lambda rack: zlib.crc32(rack.encode()))
+
+    def offer(self, demand: Demand) -> list[Member]:
+        """Return at most MAX_ANNOUNCERS nodes, from each rack in turn. Present announcers come first in their rack."""
+        racks: dict[str, list[Member]] = {}
+        for each in filter(None, map(self._members.get, demand.previous)):
+            racks.setdefault(each.rack, []).append(each)
+        number = zlib.crc32(demand.address.encode())
+        order = dict.fromkeys((*sorted(racks, key=lambda rack: -len(racks[rack])), *_some(self._racks, number)))
+        queues = []
+        for rack in itertools.islice(order, MAX_ANNOUNCERS):
+            new = _some(self._new.get(rack, ()), number >> 12)
+            queues.append([*racks.get(rack, ()), *(each for each in new if each.address not in demand.previous)])
+        return [each for turn in itertools.zip_longest(*queues) for each in turn if each][:MAX_ANNOUNCERS]
+
+
+def _some(items: Sequence[_T], start: int) -> Iterator[_T]:
+    return (items[(start + step) % len(items)] for step in range(min(len(items), MAX_ANNOUNCERS)))
+
+
+def _tiers(members: Iterable[Member]) -> list[_Tier]:
+    ready = [each for each in members if each.ready]
+    usable = [each for each in ready if not each.leaving] or ready
+    any_steady = any(each.steady for each in usable)
+    return [
+        _Tier((each for each in usable if (each.cordoned, each.reserve) == key), any_steady=any_steady)
+        for key in sorted({(each.cordoned, each.reserve) for each in usable})
+    ]

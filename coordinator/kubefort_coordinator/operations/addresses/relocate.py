@@ -66,7 +66,7 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
     if arguments.service_addresses:
         if (pool := cluster.service_load_balancer) is None:
             raise InvalidInput("cannot set --service-addresses: the cluster has no serviceLoadBalancer", hint)
-        cluster = replace(cluster, service_load_balancer=replace(pool, addresses=arguments.service_addresses))
+        cluster = replace(cluster, service_load_balancer=pool.with_layer2(arguments.service_addresses))
     if arguments.endpoint:
         has_port = validation.address(arguments.endpoint) is None and ":" in arguments.endpoint
         endpoint = arguments.endpoint if has_port else host_port(arguments.endpoint, public_port(cluster))
@@ -224,7 +224,7 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
         found.append(f"make sure that {name} leads to the new addresses")
     facts = filter(None, (host_addresses.reported(coordinator, host.name) for host in plan.moved))
     networks, pool = {network for each in facts for network in each.networks}, plan.cluster.service_load_balancer
-    for text in pool.addresses if pool and networks else ():
+    for text in pool.ranges("layer2") if pool and networks else ():
         if not network_of(str(parse_range(text).first), networks):
             found.append(f"the Service addresses {text} are on no subnet of the hosts; pass --service-addresses")
     if old.external_etcd:

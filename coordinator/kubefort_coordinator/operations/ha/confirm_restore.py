@@ -64,7 +64,7 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
         )
     if pool := records.require_cluster().cluster.service_load_balancer:
         found.append(
-            f"Services lose any address outside the pool {format_names(pool.addresses)}; "
+            f"Services lose any address outside the pool {format_names(pool.ranges())}; "
             "if you changed the pool after the backup, first run `kfctl apply` with your current cluster.yaml"
         )
     return tuple(found)
