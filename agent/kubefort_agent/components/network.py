@@ -21,7 +21,8 @@ def pod_routes(spec: NodeSpec) -> PodRoutes | None:
     if not spec.reaches("node") or spec.cluster.pod_network != "routed":
         return None
     peers = ((cidr, via) for peer in spec.peers for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
-    return PodRoutes(spec.cluster.pod_subnets, spec.node.pod_cidrs, tuple(peers))
+    addresses = tuple(filter(None, (spec.node.address, spec.node.second_address)))
+    return PodRoutes(spec.cluster.pod_subnets, spec.node.pod_cidrs, tuple(peers), addresses)
 
 
 def routes(context: Context) -> Iterator[Resource]:

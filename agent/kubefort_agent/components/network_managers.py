@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.model import tunnel
 from kubefort.system.process import run
 
 from kubefort_agent.host import Host
@@ -14,8 +15,11 @@ from kubefort_agent.resources.undo import ReloadUnit, Undo
 
 NETWORK_MANAGER, NETWORKD = "NetworkManager.service", "systemd-networkd.service"
 
-DEVICES = ("cni0", "veth????????", "flannel*", "cali*", "vxlan.calico", "vxlan-v6.calico", "cilium_*", "lxc_health")
-"""The devices of the bridge plugin, flannel, Calico and Cilium. The bridge plugin appends eight digits to "veth"."""
+DEVICES = (
+    *("cni0", "veth????????", tunnel.DEVICE),
+    *("flannel*", "cali*", "vxlan.calico", "vxlan-v6.calico", "cilium_*", "lxc_health"),
+)
+"""The devices of the routed network, flannel, Calico and Cilium. The bridge plugin appends eight digits to "veth"."""
 
 _HEADER = "# Written by Kubefort, and removed in a reset.\n"
 # A section of its own, because a second keyfile.unmanaged-devices would replace the owner's (NetworkManager.conf(5)).

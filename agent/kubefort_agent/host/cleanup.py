@@ -15,7 +15,7 @@ from kubefort.errors import KubefortError
 from kubefort.system.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
-from kubefort_agent.host import etcdcopies, firewall, hold, proxy_rules
+from kubefort_agent.host import etcdcopies, firewall, hold, proxy_rules, tunnel
 from kubefort_agent.host.containerd_config import CRI, locations
 
 if TYPE_CHECKING:
@@ -171,6 +171,7 @@ async def wipe(host: Host, directories: tuple[str, ...]) -> None:
     for device in DEVICES:
         if host.path(f"/sys/class/net/{device}").exists():
             await host.routes.remove_link(device)
+    await tunnel.remove()
     await firewall.remove_kubernetes()
     await proxy_rules.remove_tables_and_ipvs("none", host.root)
     with contextlib.suppress(CommandFailed):  # without nft, the table cannot exist

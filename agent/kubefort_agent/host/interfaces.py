@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -110,9 +111,17 @@ def subnets(root: Path) -> list[Entry]:
 
 
 def behind_gateway(addresses: Iterable[str], root: Path) -> list[str]:
-    """Return the addresses that the host cannot reach directly, and that therefore cannot be a route's next hop."""
+    """Return the addresses that the host cannot reach directly."""
     routes = list(table(root, skip_next_hops=True))
     return [address for address in addresses if not _direct(address, routes)]
+
+
+def without_route(addresses: Iterable[str], root: Path) -> list[str]:
+    """Return the addresses that no route leads to, not even a default route."""
+    networks = sorted(
+        {each.network for each in table(root) if each.device not in ("lo", "*")}, key=attrgetter("prefixlen")
+    )
+    return [each for each in addresses if not any(ipaddress.ip_address(each) in network for network in networks)]
 
 
 def _lines(path: Path) -> list[str]:

@@ -14,7 +14,8 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
@@ -28,26 +29,37 @@ PROTOCOL = 75
 """The protocol number of Kubefort's routes, unused in /etc/iproute2/rt_protos. The agent removes only these routes."""
 
 # linux/rtnetlink.h
-_DESTINATION, _GATEWAY = 1, 5
+_DESTINATION, _DEVICE, _GATEWAY, _VIA = 1, 4, 5, 18
 _MAIN_TABLE, _UNICAST, _ANY_SCOPE = 254, 1, 255
+_ON_LINK = 0x4
 _CLONED = 0x200  # not a route, but the path MTU or redirect that the kernel has learned for one address
 _ROUTE = struct.Struct("=8BI")
 _FAMILIES = (socket.AF_INET, socket.AF_INET6)
 
 
 class KernelRoute(NamedTuple):
-    """A route of the main table. `is_own` is set if Kubefort added it."""
+    """A route of the main table. `is_own` is set if Kubefort added it. A direct route has no gateway."""
 
     destination: bytes
     gateway: bytes
     is_own: bool
+    device: int = 0
 
 
 class Routes:
-    """Reads and changes the kernel's routes, and removes devices."""
+    """Reads and changes the kernel's routes, and removes devices.
+
+    Attributes:
+        lock: Held while the pod routes and their tunnel are compared or changed.
+        nearby: Subnets in which a new host needs only a direct route, as of the last comparison.
+    """
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.nearby: Sequence[bytes] = ()
 
     def read(self) -> list[KernelRoute]:
-        """Return the routes that have a gateway, with one request for each IP family. Raises Unavailable."""
+        """Return the routes that have one gateway or none, with one request for each IP family. Raises Unavailable."""
         found: list[KernelRoute] = []
         for family in _FAMILIES:
             try:
@@ -57,15 +69,16 @@ class Routes:
                     raise Unavailable(f"cannot read the routing table: {error.strerror}") from error
         return found
 
-    def change(self, routes: Mapping[bytes, bytes]) -> dict[bytes, int]:
+    def change(self, routes: Mapping[bytes, bytes], device: int = 0) -> dict[bytes, int]:
         """Set the gateway of each destination, or remove Kubefort's route to it if the gateway is empty.
 
+        With `device`, the gateways need not be on one of its subnets.
         Return destination → errno for each change that failed, so that one unreachable host does not block the others.
         """
         failed = {}
         with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
             for destination, gateway in routes.items():
-                code = raw_netlink.change(netlink, _request(destination, gateway))
+                code = raw_netlink.change(netlink, _request(destination, gateway, device))
                 if code and (gateway or code != errno.ESRCH):
                     failed[destination] = code
         return failed
@@ -134,21 +147,30 @@ def is_within(destination: bytes, subnets: Iterable[bytes]) -> bool:
     return False
 
 
-def _request(destination: bytes, gateway: bytes) -> bytes:
-    family = _FAMILIES[len(destination) > 5]
-    body = _ROUTE.pack(family, destination[-1], 0, 0, _MAIN_TABLE, PROTOCOL, 0 if gateway else _ANY_SCOPE, _UNICAST, 0)
+def family_of(packed: bytes) -> socket.AddressFamily:
+    """Return the family of a packed address or a destination."""
+    return _FAMILIES[len(packed) > 5]
+
+
+def _request(destination: bytes, gateway: bytes, device: int) -> bytes:
+    scope, flags = 0 if gateway else _ANY_SCOPE, _ON_LINK if device and len(gateway) == 4 else 0
+    body = _ROUTE.pack(family_of(destination), destination[-1], 0, 0, _MAIN_TABLE, PROTOCOL, scope, _UNICAST, flags)
     body += raw_netlink.attribute(_DESTINATION, destination[:-1])
     if not gateway:
         return raw_netlink.message(rtnl.RTM_DELROUTE, raw_netlink.ACK, body)
     body += raw_netlink.attribute(_GATEWAY, gateway)
+    if device:
+        body += raw_netlink.attribute(_DEVICE, device.to_bytes(4, sys.byteorder))
     return raw_netlink.message(rtnl.RTM_NEWROUTE, raw_netlink.ACK | raw_netlink.CREATE_OR_REPLACE, body)
 
 
 def _dump(family: int) -> Iterator[KernelRoute]:
     request = raw_netlink.message(rtnl.RTM_GETROUTE, raw_netlink.DUMP, _ROUTE.pack(family, *bytes(8)))
     for body in raw_netlink.query(raw_netlink.ROUTE, request):
-        found, prefix, _, _, table, protocol, _, _, flags = _ROUTE.unpack_from(body)
-        if found == family and table == _MAIN_TABLE and not flags & _CLONED:
+        found, prefix, _, _, table, protocol, _, kind, flags = _ROUTE.unpack_from(body)
+        if found == family and table == _MAIN_TABLE and kind == _UNICAST and not flags & _CLONED:
             values = raw_netlink.attributes(body[_ROUTE.size :])
-            if _DESTINATION in values and _GATEWAY in values:
-                yield KernelRoute(values[_DESTINATION] + bytes((prefix,)), values[_GATEWAY], protocol == PROTOCOL)
+            if _DEVICE in values and _VIA not in values:
+                destination = values.get(_DESTINATION, bytes(4 if family == socket.AF_INET else 16)) + bytes((prefix,))
+                device = int.from_bytes(values[_DEVICE], sys.byteorder)
+                yield KernelRoute(destination, values.get(_GATEWAY, b""), protocol == PROTOCOL, device)

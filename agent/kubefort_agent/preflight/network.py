@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import shutil
 
 from kubefort.kubeadm.flags import HOST_ADDRESS, fixed_addresses
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
 from kubefort_agent.host import Host, facts, kernel
-from kubefort_agent.host.interfaces import advertised_defaults, behind_gateway, host_networks, on_subnet_of
+from kubefort_agent.host.interfaces import advertised_defaults, behind_gateway, host_networks, without_route
 from kubefort_agent.preflight.firewall import has_ipv6
+from kubefort_agent.preflight.packages import install
 
 
 async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
@@ -55,23 +57,23 @@ async def own_address(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def pod_routes(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that the other hosts can be next hops, which the routed pod network requires (PodRoutes)."""
+    """Check that the host has a route to every other host, and what the tunnel to other subnets needs (PodRoutes)."""
     if spec.cluster.pod_network != "routed":
         return []
-    hint = (
-        "create the cluster with an overlay network: set `podNetwork: manifest` with flannel, Calico or Cilium in "
-        "podNetworkManifests, or `podNetwork: external`; or use --advertise-address on a network that all hosts share"
-    )
     others = (*spec.peers, *spec.candidates)
     names = {address: node.name for node in others for address in (node.address, node.second_address) if address}
     workers = (via for cidr, via in host.route_file.routes.items() if cidr not in spec.node.pod_cidrs)
-    if remote := behind_gateway(dict.fromkeys((*names, *workers)), host.root):
-        found = ", ".join(f"{names[address]} ({address})" if address in names else address for address in remote[:5])
-        message = f"`podNetwork: routed` requires all hosts on one subnet, but this host has no direct route to {found}"
-        return [Check("PodRoutes", "error", message, hint)]
-    if not others and not on_subnet_of(spec.node.address, host.root):
-        message = f"address {spec.node.address} has no subnet, so no other host can join with `podNetwork: routed`"
-        return [Check("PodRoutes", "warning", message, hint)]
+    if not (remote := behind_gateway(dict.fromkeys((*names, *workers)), host.root)):
+        return []
+    # The tunnel carries both IP families between the advertise addresses.
+    needed = [each for each in remote if (":" in each) == (":" in spec.node.address)] or remote
+    if missing := without_route(needed, host.root):
+        found = ", ".join(f"{names[each]} ({each})" if each in names else each for each in missing[:5])
+        hint = f"add a route, and check it with `ip route get {missing[0]}`; or use another --advertise-address"
+        return [Check("PodRoutes", "error", f"this host has no route to {found}", hint)]
+    if shutil.which("nft") is None:
+        message = "nft not found in PATH, but the tunnel to hosts on other subnets requires it"
+        return [Check("PodRoutes", "error", message, install(host, package="nftables"))]
     return []
 
 

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
-from kubefort_agent.host import netfilter
+from kubefort_agent.host import netfilter, tunnel, tunnel_filter
 from kubefort_agent.host.filewatch import FileWatch
 from kubefort_agent.host.routes import RouteWatch
 from kubefort_agent.resources import Masquerade, PodRoutes, Resource
@@ -83,6 +83,8 @@ class DriftWatcher:
         generation = netfilter.generation()
         if generation != before:
             self._touch([resource.key for resource in self._resources if isinstance(resource, Masquerade)])
+            if tunnel.index() and not tunnel_filter.has_rules():
+                self._routes_changed()
         self._rules = asyncio.get_running_loop().call_later(RULES_POLL, self._poll_rules, generation)
 
     def _touch(self, keys: Collection[str]) -> None:

@@ -31,7 +31,7 @@ class RouteFollower:
         """The table that the host has."""
         return self._host.route_file.table
 
-    def accept(self, data: bytes) -> bool:
+    async def accept(self, data: bytes) -> bool:
         """Apply an encoded RouteUpdate, and return whether that succeeded. Raises InvalidInput and changes nothing."""
         file, spec = self._host.route_file, self._specs.spec
         table = updated(file.table, decode_update(data))
@@ -42,7 +42,7 @@ class RouteFollower:
         is_left = spec is not None and routes is not None and (is_paused(spec) or routes.key not in self._ledger)
         try:
             if routes is not None and not is_left:
-                routes.follow(self._host, changed)
+                await routes.follow(self._host, changed)
             file.save()
         except (KubefortError, OSError) as error:
             _log.warning("cannot apply the pod routes", error=str(error))

@@ -6,14 +6,17 @@ import errno
 import ipaddress
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.routes import pack_network, pack_route
+from kubefort.model.tunnel import DEVICE
 
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, tunnel
+from kubefort_agent.host.reach import Reach, is_on
 from kubefort_agent.host.routes import is_within
+from kubefort_agent.host.tunnel import Tunnel
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import RemoveRoute, Undo
 
@@ -21,40 +24,77 @@ SHOWN = 10
 """The most routes that a diff lists."""
 
 
+@dataclass
+class _Plan:
+    """How the kernel differs from the table.
+
+    Attributes:
+        direct, tunneled: Destination → the gateway to set, or in `direct` b"" to remove the route.
+        present: The kernel's gateways for those destinations.
+        invalid: A message for each route that the host refuses.
+        tunnel: None if the host needs none.
+        is_complete: Whether the host has the table. Without it, any route and the tunnel may still be needed.
+    """
+
+    direct: dict[bytes, bytes]
+    invalid: list[str]
+    tunneled: dict[bytes, bytes] = field(default_factory=dict)
+    present: dict[bytes, bytes] = field(default_factory=dict)
+    tunnel: Tunnel | None = None
+    is_complete: bool = False
+
+
 @dataclass(frozen=True)
 class PodRoutes(Resource):
     """The routes of the cluster's route table (`Host.route_file`), as one resource however many hosts there are.
+
+    A route to a host on another subnet leads through the tunnel, which exists only while there is such a route.
 
     Attributes:
         subnets: The pod subnets. No route outside them is added or removed.
         own: The host's own pod CIDRs, which get no route.
         peers: (CIDR, gateway) for the peers in the spec.
+        addresses: The host's advertise address, and that of the other IP family.
+        tunnels: If False, the pods on other subnets get no route, because the network's routers know them.
     """
 
     check_interval_s: ClassVar[float] = 45.0  # the kernel reports most changes at once
     subnets: tuple[str, ...]
     own: tuple[str, ...] = ()
     peers: tuple[tuple[str, str], ...] = ()
+    addresses: tuple[str, ...] = ()
+    tunnels: bool = True
 
     @property
     def key(self) -> str:
         return "pod-routes"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        changes, present, invalid = self._compare(host)
-        lines = [*invalid[:SHOWN], *(_describe(each, changes[each], present) for each in list(changes)[:SHOWN])]
-        if more := len(invalid) + len(changes) - len(lines):
+        async with host.routes.lock:
+            plan = await self._compare(host)
+            others = await plan.tunnel.difference() if plan.tunnel else []
+            if not plan.tunnel and plan.is_complete and await tunnel.exists():
+                others.append(f"{DEVICE}: exists, expected no tunnel")
+        changes = plan.direct | plan.tunneled
+        lines = [*plan.invalid[:SHOWN], *(_describe(each, plan) for each in list(changes)[:SHOWN])]
+        if more := len(plan.invalid) + len(changes) - len(lines):
             lines.append(f"and {more} more routes")
-        return (*lines, *(() if host.route_file.is_saved else ("the route table is not saved",)))
+        return (*others, *lines, *(() if host.route_file.is_saved else ("the route table is not saved",)))
 
     async def apply(self, host: Host) -> None:
-        changes, _, invalid = self._compare(host)
-        _change(host, changes, invalid)
+        async with host.routes.lock:
+            await _change(host, await self._compare(host))
 
-    def follow(self, host: Host, changed: Iterable[str]) -> None:
-        """Apply the table's routes to the CIDRs `changed`, without reading the kernel's. Raises like `apply`."""
-        wanted = self._wanted(host)
-        _change(host, *self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
+    async def follow(self, host: Host, changed: Iterable[str]) -> None:
+        """Apply the table's routes to the CIDRs `changed`. Raises like `apply`.
+
+        While all hosts are on one subnet, this does not read the kernel's routes.
+        """
+        async with host.routes.lock:
+            wanted, nearby = self._wanted(host), host.routes.nearby
+            plan = _Plan(*self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
+            is_direct = nearby and all(is_on(each, nearby) for each in plan.direct.values() if each)
+            await _change(host, plan if is_direct else await self._compare(host))
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return tuple(map(RemoveRoute, self.subnets))
@@ -80,24 +120,65 @@ class PodRoutes(Resource):
                 invalid.append(f"route {cidr} is outside the pod subnets {', '.join(self.subnets)}")
         return packed, invalid
 
-    def _compare(self, host: Host) -> tuple[dict[bytes, bytes], dict[bytes, bytes], list[str]]:
-        """Return the changes to make, the kernel's gateways by destination, and the invalid routes."""
+    async def _compare(self, host: Host) -> _Plan:
         (wanted, invalid), found = self._packed(self._wanted(host)), host.routes.read()
-        correct = {each.destination for each in found if wanted.get(each.destination) == each.gateway}
-        changes = {destination: via for destination, via in wanted.items() if destination not in correct}
-        if host.route_file.table is not None:  # without the table, any route may still be needed
-            subnets = tuple(map(pack_network, self.subnets))
-            unwanted = (each.destination for each in found if each.is_own and each.destination not in wanted)
-            changes |= {each: b"" for each in unwanted if is_within(each, subnets)}
-        return changes, {each.destination: each.gateway for each in found if each.destination in changes}, invalid
+        own = [ipaddress.ip_address(each).packed for each in self.addresses]
+        reach, device = await Reach.find(own, wanted.values(), found), tunnel.index()
+        plan = _Plan({}, invalid, is_complete=host.route_file.table is not None)
+        remote: dict[bytes, bytes] = {}
+        if own and not reach.is_one_subnet:
+            hosts = self._hosts(wanted, own[0])
+            before = {each.destination for each in found if each.is_own and device and each.device == device}
+            for destination, address in hosts.items():
+                # Unknown is no reason to change a route.
+                if reach.is_remote(address, wanted[destination], default=destination in before):
+                    remote[destination] = tunnel.next_hop(address, wanted.pop(destination))
+            if remote and self.tunnels:
+                hops = {hop: hosts[destination] for destination, hop in remote.items()}
+                mtu = reach.mtu or await tunnel.path_mtu(own[0], min(hops.values()))
+                plan.tunnel = Tunnel(own[0], frozenset(hosts.values()), hops, self.own, self.subnets, mtu)
+        host.routes.nearby = () if remote else reach.nearby
+        plan.direct, plan.tunneled = dict(wanted), dict(remote) if self.tunnels else {}
+        needed = plan.direct.keys() | plan.tunneled.keys()
+        subnets = tuple(map(pack_network, self.subnets))
+        for each in found:
+            changes = plan.tunneled if device and each.device == device else plan.direct
+            if each.gateway and changes.get(each.destination) == each.gateway:
+                del changes[each.destination]
+            elif each.destination in needed:
+                plan.present[each.destination] = each.gateway
+            elif each.is_own and plan.is_complete and is_within(each.destination, subnets):
+                plan.direct[each.destination], plan.present[each.destination] = b"", each.gateway
+        if device and not plan.is_complete:  # a tunnel for the spec's few peers would drop all other hosts
+            plan.tunnel, plan.tunneled = None, {}
+        return plan
+
+    def _hosts(self, routes: Mapping[bytes, bytes], local: bytes) -> dict[bytes, bytes]:
+        """Return destination → the address of its host in the IP family of `local`.
+
+        The table has only each route's own family. But a host's CIDRs have the same position in both pod subnets.
+        """
+        starts = {len(each): int.from_bytes(each[:-1], "big") for each in map(pack_network, self.subnets)}
+
+        def position(cidr: bytes) -> int:
+            return int.from_bytes(cidr[:-1], "big") - starts[len(cidr)] >> 8 * len(cidr[:-1]) - cidr[-1]
+
+        at = {position(cidr): via for cidr, via in routes.items() if len(via) == len(local)}
+        found = {cidr: via if len(via) == len(local) else at.get(position(cidr)) for cidr, via in routes.items()}
+        return {cidr: address for cidr, address in found.items() if address}
 
 
-def _change(host: Host, changes: dict[bytes, bytes], invalid: list[str]) -> None:
-    failed = host.routes.change(changes)
+async def _change(host: Host, plan: _Plan) -> None:
+    failed = host.routes.change(plan.direct)  # first, so that a tunnel that cannot be set up does not block them
+    if plan.tunnel:
+        failed |= host.routes.change(plan.tunneled, await plan.tunnel.apply())
+    elif plan.is_complete and await tunnel.exists():
+        await tunnel.remove()
     host.route_file.save()
-    if failed or invalid:
-        first = next((_failure(each, changes[each], code) for each, code in failed.items()), None) or invalid[0]
-        more = len(failed) + len(invalid) - 1
+    if failed or plan.invalid:
+        changes = plan.direct | plan.tunneled
+        first = next((_failure(each, changes[each], code) for each, code in failed.items()), None) or plan.invalid[0]
+        more = len(failed) + len(plan.invalid) - 1
         raise KubefortError(first + (f" (and {more} more routes)" if more else ""))
 
 
@@ -105,15 +186,18 @@ def _subnet(destination: bytes) -> str:
     return f"{ipaddress.ip_address(destination[:-1])}/{destination[-1]}"
 
 
-def _describe(destination: bytes, gateway: bytes, present: Mapping[bytes, bytes]) -> str:
-    found = f"goes via {ipaddress.ip_address(present[destination])}" if destination in present else "is missing"
+def _describe(destination: bytes, plan: _Plan) -> str:
+    present, gateway = plan.present.get(destination), plan.tunneled.get(destination) or plan.direct[destination]
+    found = f"goes via {ipaddress.ip_address(present)}" if present else "is missing"
     expected = f"via {ipaddress.ip_address(gateway)}" if gateway else "no route"
-    return f"route {_subnet(destination)}: {found}, expected {expected}"
+    return f"route {_subnet(destination)}: {found}, expected {expected}" + f" on {DEVICE}" * (
+        destination in plan.tunneled
+    )
 
 
 def _failure(destination: bytes, gateway: bytes, code: int) -> str:
     if not gateway:
         return f"cannot remove the route to {_subnet(destination)}: {os.strerror(code)}"
     is_remote = code in (errno.ENETUNREACH, errno.EHOSTUNREACH)
-    why = "pod network `routed` requires all hosts on the same subnet" if is_remote else os.strerror(code)
+    why = "this host has no route to that address" if is_remote else os.strerror(code)
     return f"cannot add route to {_subnet(destination)} via {ipaddress.ip_address(gateway)}: {why}"

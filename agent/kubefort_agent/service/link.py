@@ -57,7 +57,7 @@ class RouteReceiver(Protocol):
     @property
     def table(self) -> RouteTable | None: ...
 
-    def accept(self, data: bytes) -> bool: ...
+    async def accept(self, data: bytes) -> bool: ...
 
 
 async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
@@ -240,7 +240,7 @@ class Link:
                         if answer.HasField("spec"):
                             self._receive_spec(answer.spec)
                         elif answer.HasField("routes"):
-                            self._receive_routes(answer.routes)
+                            await self._receive_routes(answer.routes)
                         else:
                             task = asyncio.create_task(self._answer(stub, answer))
                             tasks.add(task)
@@ -309,9 +309,9 @@ class Link:
             _log.error("spec refused", error=str(error))
             self._report.event("SpecRefused", str(error), kind="Warning")
 
-    def _receive_routes(self, update: bytes) -> None:
+    async def _receive_routes(self, update: bytes) -> None:
         """Raise InvalidInput for an invalid update. That ends the stream, and the next hello gets a fitting update."""
-        if self._routes is not None and self._routes.accept(update) and self._routes.table is not None:
+        if self._routes is not None and await self._routes.accept(update) and self._routes.table is not None:
             self._routes_applied = self._routes.table.version
             self._report.changed.set()
 

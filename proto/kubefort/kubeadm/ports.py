@@ -9,7 +9,7 @@ from typing import Literal
 from kubefort.kubeadm import flags, kubelet
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY_PORTS
 from kubefort.kubeadm.proxy import proxy_ports
-from kubefort.model import bgp
+from kubefort.model import bgp, tunnel
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import CONNECTIONS_PORT
@@ -17,7 +17,18 @@ from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT, METRICS_PORT
 
 Protocol = Literal["tcp", "udp", "vrrp"]
 Owner = Literal[
-    "coordinator", "api", "etcd", "vip", "api-vip", "balancer", "balancer-status", "node", "node-ports", "bgp", "bfd"
+    "coordinator",
+    "api",
+    "etcd",
+    "vip",
+    "api-vip",
+    "balancer",
+    "balancer-status",
+    "node",
+    "node-ports",
+    "bgp",
+    "bfd",
+    "tunnel",
 ]
 
 BALANCER_STATUS_PORT = 8404
@@ -64,6 +75,7 @@ TABLE = (
     Port(0, "vip", "Virtual IP, Service addresses", "The other hosts that share an address", "vrrp"),
     Port(CONNECTIONS_PORT, "api-vip", "Connections to reset after a failover", "Control-plane hosts", "udp"),
     Port(bgp.BFD_PORT, "bfd", "BFD", "BGP peers", "udp"),
+    Port(tunnel.PORT, "tunnel", "Pod traffic between subnets (VXLAN)", "Hosts on other subnets", "udp"),
     Port(kubelet.PORT, "node", "Kubelet API", "API servers, the coordinator"),
     Port(_PROXY_HEALTH, "node", "kube-proxy health", "Your load balancers"),
     Port(NODE_PORTS[0], "node-ports", "NodePort Services", "Your clients", "tcp", NODE_PORTS[1]),
@@ -98,6 +110,7 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
         "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
         "bgp": bool(peers),
         "bfd": any(peer.bfd for peer in peers),
+        "tunnel": cluster.pod_network == "routed",
         "balancer-status": balancer is not None,
     }
     return tuple(_configured(port, spec) for port in TABLE if used.get(port.owner, True))

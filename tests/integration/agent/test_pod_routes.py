@@ -42,7 +42,7 @@ OWN = ("10.0.0.0/24", "fd00:0:1:1::/64")
 SPEC = stage(
     stage="node",
     cluster=Cluster("v1.36.2", pod_subnets=("10.0.0.0/11", "fd00:0:1::/48")),
-    node=Node("n1", "172.16.0.1", "worker", OWN),
+    node=Node("n1", "172.16.0.1", "worker", OWN, second_address="2001:db8::1"),
 )
 
 def others(routes):
@@ -51,9 +51,9 @@ def others(routes):
 def start():
     return Life(Host(Path(sys.argv[1])), Wanted(pod_routes(SPEC)))
 
-def send(life, new, old=None):
+async def send(life, new, old=None):
     update = RouteUpdate(1, digest_of(new), digest_of(old) if old else "", difference(old or {}, new))
-    return life.reconciler.routes.accept(encode_update(update))
+    return await life.reconciler.routes.accept(encode_update(update))
 """
 
 
@@ -71,7 +71,7 @@ def test_routes_to_5000_hosts_follow_differences_and_return_after_a_reboot(tmp_p
         tmp_path,
         """
         life, old = start(), table(5000)
-        assert send(life, old) and await life.cycle(SPEC)
+        assert await send(life, old) and await life.cycle(SPEC)
         assert kernel() == others(old)
         assert len(life.ledger) == 2 and [event.reason for event in life.report.events] == ["ChangeApplied"]
 
@@ -80,7 +80,7 @@ def test_routes_to_5000_hosts_follow_differences_and_return_after_a_reboot(tmp_p
         calls, read, change = [], Routes.read, Routes.change
         Routes.read = lambda self: calls.append("read") or read(self)
         Routes.change = lambda self, routes: calls.append(len(routes)) or change(self, routes)
-        assert send(life, new, old) and await life.cycle()
+        assert await send(life, new, old) and await life.cycle()
         assert calls == [5] and len(life.report.events) == 1
         assert kernel() == others(new)
 
@@ -97,7 +97,7 @@ def test_drift_is_repaired_and_only_own_routes_are_removed(tmp_path: Path) -> No
         """
         life, routes = start(), table(4)
         sh("ip route add 10.9.0.0/24 via 172.16.0.9")
-        assert send(life, routes) and await life.cycle(SPEC)
+        assert await send(life, routes) and await life.cycle(SPEC)
         sh("ip route del 10.0.1.0/24"), sh("ip route replace 10.0.2.0/24 via 172.16.0.99")
         sh("ip route add 10.0.8.0/24 via 172.16.0.8 proto 75"), sh("ip -6 route del fd00:0:1:2::/64")
         assert len(await pod_routes(SPEC).diff(life.host)) == 4
@@ -115,14 +115,14 @@ def test_bad_route_or_update_leaves_the_other_routes(tmp_path: Path) -> None:
         tmp_path,
         """
         life, old = start(), table(2)
-        assert send(life, old) and await life.cycle(SPEC)
+        assert await send(life, old) and await life.cycle(SPEC)
         new = table(3) | {"10.0.5.0/24": "203.0.113.5", "192.168.0.0/24": "172.16.0.2"}
-        assert not send(life, new, old) and not await life.cycle()
+        assert not await send(life, new, old) and not await life.cycle()
         assert kernel() == others(table(3))
         assert "10.0.5.0/24 via 203.0.113.5" in life.report.status().pending[0].message
         for bad, base in ((table(9), table(8)), ({"0.0.0.0/0": "172.16.0.2"}, None), ({"10.0.1.0/24": "::1"}, None)):
             try:
-                send(life, bad, base)
+                await send(life, bad, base)
             except InvalidInput:
                 continue
             raise AssertionError(bad)
@@ -137,7 +137,7 @@ def test_path_mtu_of_a_pod_is_not_taken_for_a_route(tmp_path: Path) -> None:
         """
         import socket, struct
         life = start()
-        assert send(life, table(2)) and await life.cycle(SPEC)
+        assert await send(life, table(2)) and await life.cycle(SPEC)
         sh("ip link set lo up")
         own, pod = (socket.inet_pton(socket.AF_INET6, each) for each in ("2001:db8::1", "fd00:0:1:2::5"))
         echo = struct.pack("!IHBB", 6 << 28, 8, 58, 64) + own + pod + bytes((128, 0, 0, 0, 0, 0, 0, 0))
@@ -155,9 +155,9 @@ def test_routes_that_arrive_during_a_pause_are_added_when_it_ends(tmp_path: Path
         """
         from msgspec.structs import replace
         life = start()
-        assert send(life, table(2)) and await life.cycle(SPEC)
+        assert await send(life, table(2)) and await life.cycle(SPEC)
         await life.cycle(replace(SPEC, generation=2, paused_until=4e9))
-        assert send(life, table(3), table(2))
+        assert await send(life, table(3), table(2))
         await life.cycle()
         assert kernel() == others(table(2))
         assert await life.cycle(replace(SPEC, generation=3))

@@ -10,6 +10,7 @@ from kubefort_agent.host.routes import KernelRoute, Routes
 
 class FakeRoutes(Routes):
     def __init__(self) -> None:
+        super().__init__()
         self.packed: dict[bytes, bytes] = {}
 
     @property
@@ -20,6 +21,6 @@ class FakeRoutes(Routes):
     def read(self) -> list[KernelRoute]:
         return [KernelRoute(destination, gateway, True) for destination, gateway in self.packed.items()]
 
-    def change(self, routes: Mapping[bytes, bytes]) -> dict[bytes, int]:
+    def change(self, routes: Mapping[bytes, bytes], device: int = 0) -> dict[bytes, int]:
         self.packed = {destination: via for destination, via in {**self.packed, **routes}.items() if via}
         return {}

@@ -81,7 +81,7 @@ class SharedRoutes:
     def __init__(self) -> None:
         self.table: RouteTable | None = None
 
-    def accept(self, data: bytes) -> bool:
+    async def accept(self, data: bytes) -> bool:
         self.table = _updated(self.table.digest if self.table else "", data)
         return True
 

@@ -189,20 +189,20 @@ ELSEWHERE = Node("n3", "198.51.100.3", "worker")
     [
         (SUBNET, {}, []),
         (SUBNET, {"peers": (MEMBER,)}, []),
-        (SUBNET + SINGLE_ADDRESS, {"peers": (MEMBER, ELSEWHERE)}, ["error"]),
-        (SINGLE_ADDRESS, {}, ["warning"]),
-        (SINGLE_ADDRESS, {"peers": (MEMBER,)}, ["error"]),
-        (SINGLE_ADDRESS, {"candidates": (MEMBER,)}, ["error"]),
-        (SINGLE_ADDRESS, {"peers": (MEMBER,), "cluster": DUAL.cluster}, []),
+        (SUBNET + SINGLE_ADDRESS, {"peers": (MEMBER, ELSEWHERE)}, []),
+        (SINGLE_ADDRESS, {"peers": (MEMBER,)}, []),
+        (SUBNET, {"peers": (MEMBER, ELSEWHERE)}, ["error"]),
+        (SUBNET, {"candidates": (ELSEWHERE,)}, ["error"]),
+        (SUBNET, {"peers": (ELSEWHERE,), "cluster": DUAL.cluster}, []),
     ],
 )
-async def test_routed_pod_network_requires_a_shared_subnet(
-    host: Host, place: Place, routes: str, others: dict[str, object], severities: list[str]
+async def test_routed_pod_network_requires_a_route_to_every_host(
+    host: Host, place: Place, binaries: FakeBinaries, routes: str, others: dict[str, object], severities: list[str]
 ) -> None:
-    place("/proc/net/route", ROUTES + routes)
+    binaries.add("nft", "")
+    place("/proc/net/route", ROUTES.splitlines(keepends=True)[0] + routes)
     found = await network.pod_routes(host, msgspec.structs.replace(WORKER, **others))
     assert [check.severity for check in found] == severities
-    assert all("podNetwork: manifest" in check.hint for check in found)
 
 
 def test_virtual_ip_outside_all_subnets_is_reported(host: Host, place: Place) -> None:

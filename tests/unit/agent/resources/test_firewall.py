@@ -45,7 +45,7 @@ def opened(spec: NodeSpec) -> list[str]:
 
 
 def test_ports_follow_the_role_and_the_settings() -> None:
-    node = ["10250/tcp", "10256/tcp", "30000-32767/tcp", "30000-32767/udp"]
+    node = ["7447/udp", "10250/tcp", "10256/tcp", "30000-32767/tcp", "30000-32767/udp"]
     assert opened(msgspec.structs.replace(WORKER, balancer=Balancer("haproxy", 6443, (), "127.0.0.1"))) == node
     assert opened(MASTER) == ["7443/tcp", "7444/tcp", "7446/tcp", "6443/tcp", "2379/tcp", "2380/tcp", *node]
     cluster = make_cluster(vip=VIP, load_balancer="nginx", load_balancer_port=9443, external_etcd=("https://e:2379",))

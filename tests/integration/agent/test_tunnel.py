@@ -1,0 +1,230 @@
+"""The pod network across subnets, with the real kernel. All hosts filter IPv4 by the strict reverse path."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from kubefort.errors import KubefortError
+from kubefort.model.tunnel import DEVICE, PORT, VNI
+from kubefort_agent.host import tunnel
+
+from tests.support.netns import pod_hosts
+from tests.support.netns.pod_hosts import Namespace, Network, PodHost
+
+UDP = socket.SOCK_DGRAM
+
+
+@pytest.fixture
+def network(tmp_path: Path) -> Iterator[Network]:
+    with pod_hosts.network(tmp_path) as made:
+        yield made
+
+
+def connect(client: Namespace, server: Namespace, address: str, source: str = "") -> tuple[socket.socket, ...]:
+    listener, near = server.socket(address), client.socket(address)
+    listener.bind((address, 0))
+    listener.listen()
+    if source:
+        near.bind((source, 0))
+    near.connect(listener.getsockname())
+    return near, server.closing(listener.accept()[0])
+
+
+def exchange(*ends: socket.socket) -> str:
+    """Send 200 kB each way, and return the client's address as the server sees it."""
+    data = bytes(200_000)
+    with ThreadPoolExecutor() as pool:
+        for sender, receiver in (ends, ends[::-1]):
+            pool.submit(sender.sendall, data)
+            with receiver.makefile("rb") as stream:
+                assert stream.read(len(data)) == data
+    return str(ends[1].getpeername()[0])
+
+
+def assert_pods_connect(first: PodHost, second: PodHost) -> None:
+    for source, address in zip(first.pods, second.pods, strict=True):
+        assert exchange(*connect(first.pod, second.pod, address)) == source
+
+
+def has_tunnel(host: PodHost) -> bool:
+    device, table = DEVICE in host.sh("ip link"), "kubefort-tunnel" in host.sh("nft list tables")
+    assert device == table
+    return device
+
+
+@pytest.mark.parametrize("over_ipv6", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_running_cluster_gains_and_loses_a_subnet(network: Network, over_ipv6: bool) -> None:
+    network.over_ipv6 = over_ipv6
+    a, b = network.join(1, 1)
+    held = connect(a.pod, b.pod, b.pods[0])
+    assert not has_tunnel(a)
+    network.router.sh(f"sysctl -w {'net.ipv4.ip_forward' if over_ipv6 else 'net.ipv6.conf.all.forwarding'}=0")
+
+    (c,) = network.join(2)
+    assert a.routes() == dict.fromkeys(b.cidrs, "eth0") | dict.fromkeys(c.cidrs, DEVICE)
+    assert [host.diff() for host in network.hosts] == [(), (), ()]
+    assert f"mtu {1430 if over_ipv6 else 1450} " in a.sh(f"ip link show {DEVICE}")
+    exchange(*held)
+    assert_pods_connect(a, c)
+    assert "mtu" not in a.pod.sh("ip route show cache; ip -6 route show cache")  # TCP needed no ICMP
+    for own, gateway, address in zip(a.addresses, a.gateways, c.pods, strict=True):
+        assert exchange(*connect(a, c.pod, address)) == gateway
+        assert exchange(*connect(a, c.pod, address, source=own)) == gateway
+    assert exchange(*connect(c.pod, a, a.addresses[over_ipv6])) == c.addresses[over_ipv6]
+
+    for address in c.pods:
+        receiver, sender = c.pod.socket(address, UDP), a.pod.socket(address, UDP)
+        receiver.bind((address, 0))
+        sender.connect(receiver.getsockname())
+        sender.send(bytes(1450))  # the pod learns the path MTU from this one
+        with pytest.raises(OSError, match=r"\[Errno 90\]"):
+            sender.recv(1)
+        for size in (1450, 9000):
+            sender.send(bytes(size))
+            assert len(receiver.recv(10000)) == size
+
+    network.hosts.remove(c)
+    network.publish()
+    assert not has_tunnel(a)
+    assert a.diff() == ()
+    exchange(*held)
+
+
+def test_only_hosts_can_send_tunnel_packets(network: Network) -> None:
+    a, b, c = network.join(1, 1, 2)
+    receiver = c.pod.socket(c.pods[0], UDP)
+    receiver.bind((c.pods[0], 9000))
+
+    def inject(sender: Namespace, to: str, text: bytes) -> None:
+        addresses = socket.inet_aton(a.pods[0]) + socket.inet_aton(c.pods[0])
+        header = struct.pack("!BBHIBB", 0x45, 0, 28 + len(text), 0, 64, 17)
+        checksum = -sum(struct.unpack("!9H", header + addresses)) % 0xFFFF
+        packet = header + struct.pack("!H8s4H", checksum, addresses, 9000, 9000, 8 + len(text), 0) + text
+        frame = tunnel.mac(socket.inet_aton(c.addresses[0])) + b"\x02\0\0\0\0\x01\x08\0" + packet
+        sender.socket(to, UDP).sendto(struct.pack("!II", 1 << 27, VNI << 8) + frame, (to, PORT))
+
+    def arriving() -> set[bytes]:
+        senders = {b"outsider": network.router, b"remote pod": a.pod, b"local pod": c.pod}
+        for text, sender in senders.items():
+            for address in (c.addresses[0], "172.16.2.100"):
+                inject(sender, address, text)
+        inject(b, c.addresses[0], b"host")
+        found = {receiver.recv(100)}
+        receiver.settimeout(0.3)
+        with contextlib.suppress(TimeoutError):
+            for _ in range(6):
+                found.add(receiver.recv(100))
+        receiver.settimeout(20)
+        return found
+
+    c.sh("ip address add 172.16.2.100/32 dev eth0")  # a virtual IP
+    assert_pods_connect(a, c)
+    assert arriving() == {b"host"}
+    for host in (a, c):
+        host.sh("nft delete table inet kubefort-tunnel")
+    assert arriving() == {b"host", b"outsider", b"remote pod", b"local pod"}
+    a.apply()
+    c.apply()
+    assert arriving() == {b"host"}
+
+
+def test_service_traffic_with_the_masquerade_mark_crosses(network: Network) -> None:
+    a, c = network.join(1, 2)
+    a.sh(f"""iptables -t nat -A PREROUTING -p tcp --dport 30080 -j MARK --or-mark 0x4000
+        iptables -t nat -A PREROUTING -p tcp --dport 30080 -j DNAT --to-destination {c.pods[0]}:80
+        iptables -t nat -A POSTROUTING -m mark --mark 0x4000/0x4000 -j MASQUERADE --random-fully""")
+    listener, client = c.pod.socket(c.pods[0]), network.router.socket(c.pods[0])
+    listener.bind((c.pods[0], 80))
+    listener.listen()
+    client.connect((a.addresses[0], 30080))
+    assert exchange(client, c.closing(listener.accept()[0])) == a.gateways[0]
+
+
+def test_drift_is_repaired(network: Network) -> None:
+    a, c = network.join(1, 2)
+    for damage in (
+        f"ip link delete {DEVICE}",
+        f"ip link set {DEVICE} down",
+        f"ip link set {DEVICE} mtu 1000",
+        f"ip link set {DEVICE} address 02:00:00:00:00:09",
+        f"ip address flush dev {DEVICE}",
+        f"ip neighbor flush dev {DEVICE} nud permanent",
+        f"bridge fdb replace 02:4b:ac:10:02:02 dev {DEVICE} dst 172.16.2.99",
+        f"ip route replace {c.cidrs[0]} via {c.addresses[0]} dev eth0 onlink",
+        "nft add element inet kubefort-tunnel hosts '{ 172.16.2.99 }'",
+        "nft flush chain inet kubefort-tunnel input",
+        "nft flush ruleset",
+        "ip link set eth0 mtu 1400",
+    ):
+        a.sh(damage)
+        assert a.diff(), damage
+        a.apply()
+    assert "mtu 1350 " in a.sh(f"ip link show {DEVICE}")
+    assert_pods_connect(a, c)
+
+
+@pytest.mark.parametrize("racks", [(1, 1), (1, 1, 2)])
+def test_outage_of_the_hosts_network_changes_no_route(network: Network, racks: tuple[int, ...]) -> None:
+    a, *others = network.join(*racks)
+    a.sh("""ip link add other up type veth peer name end; ip link set end up; ip address add 192.0.2.1/24 dev other
+        ip route add default via 192.0.2.254 metric 9""")
+    before = a.routes()
+    for outage in ("ip link set eth0 down", "ip address flush dev eth0 scope global"):
+        a.sh(outage)
+        with contextlib.suppress(KubefortError):
+            a.apply()
+        assert a.routes() == {cidr: device for cidr, device in before.items() if device == DEVICE} | {
+            cidr: "eth0" for cidr in a.routes() if before[cidr] == "eth0"
+        }
+        assert has_tunnel(a) == (2 in racks)
+        a.sh(a.configure)
+        a.apply()
+        assert a.routes() == before
+    assert_pods_connect(a, others[-1])
+
+
+@pytest.mark.slow
+def test_host_with_a_second_address_in_the_other_subnet_agrees_with_its_hosts(network: Network) -> None:
+    a, c = network.join(1, 2)
+    a.sh("ip link add other up type veth peer name end; ip link set end up; ip address add 172.16.2.200/24 dev other")
+    assert a.diff() == c.diff() == ()
+
+
+def test_tunnels_of_the_hosts_owner_are_left_alone(network: Network) -> None:
+    a, b = network.join(1, 1)
+    a.sh(f"ip link add {DEVICE} up type vxlan id 9 dstport {PORT} remote 172.16.1.254")
+    a.sh(f"ip address add 192.0.2.1/24 dev {DEVICE}")
+    network.router.sh(f"ip link add own up type vxlan id 9 dstport {PORT} remote {a.addresses[0]}")
+    network.router.sh("ip address add 192.0.2.2/24 dev own")
+    assert a.diff() == ()
+    with pytest.raises(KubefortError, match=DEVICE):
+        network.join(2)
+    a.run(tunnel.remove)
+    assert_pods_connect(a, b)
+
+    a.sh(f"ip link set {DEVICE} down; ip link set {DEVICE} name own up")
+    network.publish()
+    assert_pods_connect(a, network.hosts[2])
+    exchange(*connect(network.router, a, "192.0.2.1"))
+    a.run(tunnel.remove)
+    assert not has_tunnel(a)
+    exchange(*connect(network.router, a, "192.0.2.1"))
+
+
+@pytest.mark.slow
+def test_tunnel_to_5000_hosts(network: Network) -> None:
+    a, c = network.join(1, 2)
+    more = {f"10.{n >> 8}.{n & 255}.0/24": f"172.17.{n >> 8}.{n & 255}" for n in range(10, 5009)}
+    more |= {f"fd00:0:1:{n:x}::/64": f"2001:db8:9::{n:x}" for n in range(10, 5009)}
+    a.receive(network.table | more)
+    assert list(a.routes().values()) == [DEVICE] * 10_000
+    assert a.diff() == ()
+    assert_pods_connect(a, c)
+    a.receive(network.table)
+    assert len(a.sh(f"bridge fdb show dev {DEVICE}").splitlines()) == 1
