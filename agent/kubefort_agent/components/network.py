@@ -9,7 +9,7 @@ from kubefort.model.spec import NodeSpec
 
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.vip import VipConfig
-from kubefort_agent.components.vip_services import ServicesConfig, service_keys
+from kubefort_agent.components.vip_services import ServiceAnnouncements, ServicesConfig, service_keys
 from kubefort_agent.resources import PodRoutes, Resource, Secret, Unit
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
@@ -47,6 +47,8 @@ def service_addresses(context: Context) -> Iterator[Resource]:
     spec = context.spec
     if holds_service_addresses(spec):
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in service_keys(spec))
+        if any(each.bgp for each in spec.service_addresses):
+            yield ServiceAnnouncements()
         yield ServicesConfig(spec)
         if not spec.vips:
             yield _unit(context)

@@ -27,7 +27,7 @@ from kubefort_agent.host.interfaces import interface_of, on_subnets_of, subnets
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
-from kubefort_agent.resources.undo import Undo
+from kubefort_agent.resources.undo import Undo, WithdrawServiceAddresses
 from kubefort_agent.resources.undo_files import RestoreFile
 
 
@@ -114,6 +114,24 @@ def _own_interface(spec: NodeSpec, root: Path) -> str:
         if (pool := spec.cluster.service_load_balancer) and pool.interface:
             return pool.interface
         raise
+
+
+@dataclass(frozen=True)
+class ServiceAnnouncements(Resource):
+    """The routes that kubefort-vip writes for the addresses of BGP pools. The agent only cleans up after it."""
+
+    @property
+    def key(self) -> str:
+        return "Service announcements"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return ()
+
+    async def apply(self, host: Host) -> None:
+        return
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (WithdrawServiceAddresses(),)
 
 
 @dataclass(frozen=True)

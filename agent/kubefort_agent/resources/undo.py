@@ -13,6 +13,7 @@ from typing import Union
 from kubefort.config import kubectl
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.firewall import firewalls, rules
+from kubefort.model import vip_services
 from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import SOCKET_PATH, VipRequest
@@ -46,7 +47,10 @@ from kubefort_agent.resources.undo_files import (
     RevertEdits,
     Step,
 )
-from kubefort_agent.vip.client import ask
+from kubefort_agent.vip.announce import Announcements, Owner
+from kubefort_agent.vip.client import ask, status
+from kubefort_agent.vip.services.announcer import left_over
+from kubefort_agent.vip.services.rules import TABLE as SERVICES_TABLE
 
 DOCKER_RECORDS: Path = STATE / "docker-images"
 
@@ -337,6 +341,17 @@ class LeaveVipGroup(Step, frozen=True):
             await ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
 
 
+class WithdrawServiceAddresses(Step, frozen=True):
+    """Withdraws the Service addresses of BGP pools that a killed kubefort-vip left. A running one does so itself."""
+
+    async def run(self, host: Host) -> None:
+        with contextlib.suppress(TimeoutError):
+            if left_over() and not await status(host.path(vip_services.SOCKET_PATH)):
+                Announcements(Owner.SERVICES).write({})
+                for family in ("ip", "ip6"):
+                    await run("nft", "delete", "table", family, SERVICES_TABLE, check=False)
+
+
 class WipeCluster(Step, frozen=True):
     """Removes what kubelet, etcd and pods leave: devices, chains, and directories that were unused before the join."""
 
@@ -376,5 +391,6 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RemoveDockerImage,
     RemoveKubectlEntries,
     LeaveVipGroup,
+    WithdrawServiceAddresses,
     WipeCluster,
 ]

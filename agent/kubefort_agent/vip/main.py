@@ -15,13 +15,13 @@ from kubefort.errors import KubefortError
 from kubefort.model import vip, vip_services
 
 from kubefort_agent.vip import client, metrics
-from kubefort_agent.vip.announce import Announcements, Owner
 from kubefort_agent.vip.drain import Drain
 from kubefort_agent.vip.netlink import Kernel
 from kubefort_agent.vip.ownership import remove_all
 from kubefort_agent.vip.probe import PROBE_DURATION_S, probe
 from kubefort_agent.vip.process import Process
 from kubefort_agent.vip.realtime import log
+from kubefort_agent.vip.services.announcer import left_over
 from kubefort_agent.vip.services.rules import Rules
 
 USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--services FILE] [--run-dir DIR] [--state-dir DIR]
@@ -69,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                     cleanup(paths["--config"])
             finally:
                 if paths["--services"].exists():
-                    Rules(paths["--run-dir"]).remove(Announcements(Owner.SERVICES).read())
+                    Rules(paths["--run-dir"]).remove(left_over())
         elif command == "probe":
             print(msgspec.json.encode(probe(vip.load(paths["--config"]), PROBE_DURATION_S)).decode())
         elif command == "metrics":

@@ -371,6 +371,7 @@ def _taken(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[tuple[str, 
         ("the virtual IP", cluster.vip.address if cluster.vip else ""),
         ("the endpoint", cluster.endpoint.rpartition(":")[0].strip("[]")),
         *((f"the address of host {each.name}", each.address) for each in hosts),
+        *((f"the BGP peer {each.address}", each.address) for each in (cluster.bgp.peers if cluster.bgp else ())),
         *(("the pod subnet", each) for each in cluster.pod_subnets),
         *(("the Service subnet", each) for each in cluster.service_subnets),
     ]

@@ -18,12 +18,20 @@ _REPAIR_S, _RETRY_S = 10.0, 1.0
 _NEVER = float("inf")
 
 
+def left_over() -> dict[str, Preference]:
+    """Return the routes that an earlier process wrote. A kernel that cannot list them must not stop layer 2 pools."""
+    try:
+        return Announcements(Owner.SERVICES).read()
+    except Unavailable:
+        return {}
+
+
 class Announcer:
-    """Call `want` whenever its arguments change, and `step` after that and at `deadline`. Raises Unavailable."""
+    """Call `want` whenever its arguments change, and `step` after that and at `deadline`."""
 
     def __init__(self) -> None:
         self._table = Announcements(Owner.SERVICES)
-        self.routes = self._table.read()
+        self.routes = left_over()
         self._wanted = dict(self.routes)
         self._leaving_since: dict[str, float] = {}
         self._unsure_until: dict[str, float] = {}

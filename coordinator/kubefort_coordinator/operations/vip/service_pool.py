@@ -11,7 +11,7 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.removed_flags import in_version
-from kubefort.model.service_addresses import in_pool
+from kubefort.model.service_addresses import POOL_ANNOTATION, pool_of
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster.services.decision import require_no_host_address
@@ -63,11 +63,20 @@ def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
 
 
 def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    """Name the Services that lose their addresses."""
-    entries = coordinator.records.service_addresses()
-    outside = (each for each in entries if not in_pool(arguments.pool, each.address))
-    lost = [f"{service} ({each.address})" for each in outside for service in each.services]
-    return (f"these Services lose their addresses and open connections: {format_names(lost)}",) if lost else ()
+    """Name the Services that lose their addresses, or whose addresses change their pool or mode."""
+    settings, found = coordinator.records.require_cluster().cluster.service_load_balancer, dict[str, list[str]]()
+    for each in coordinator.records.service_addresses():
+        old, new = pool_of(settings, each.address), pool_of(arguments.pool, each.address)
+        if new is None:
+            what = "lose their addresses and open connections"
+        elif old is not None and old.name != new.name:
+            what = f"lose their addresses if their annotation {POOL_ANNOTATION} names another pool than {new.name}"
+        elif each.bgp != (new.mode == "bgp"):
+            what = "are unreachable for some seconds and lose their open connections"
+        else:
+            continue
+        found.setdefault(what, []).extend(f"{service} ({each.address})" for service in each.services)
+    return tuple(f"these Services {what}: {format_names(names)}" for what, names in found.items())
 
 
 OPERATION_TYPE = OperationType(

@@ -3,12 +3,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from kubefort.firewall.rules import for_host
 from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import vip_services
-from kubefort.model.service_addresses import ALL_NETWORKS, ServiceAddress, ServiceLoadBalancer
+from kubefort.model.service_addresses import ALL_NETWORKS, AddressPool, ServiceAddress, ServiceLoadBalancer
 from kubefort.model.spec import Node, NodeSpec, VipKey
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.network import virtual_ip
@@ -100,3 +101,24 @@ def test_the_firewall_of_a_worker_allows_advertisements() -> None:
 def test_ipvs_nodes_do_not_answer_arp_for_service_addresses() -> None:
     cluster = make_cluster(service_load_balancer=POOL, kube_proxy={"mode": "ipvs", "ipvs": {"scheduler": "lc"}})
     assert proxy_configuration(cluster, "")["ipvs"] == {"scheduler": "lc", "strictARP": True}
+
+
+def test_each_pool_has_its_own_interface_and_bgp_pools_have_none(root: Path) -> None:
+    (root / "sys/class/net/vlan9").mkdir(parents=True)
+    named, absent = (
+        AddressPool("a", ("192.0.2.8/30",), interface="vlan9"),
+        AddressPool("b", ("192.0.2.1",), interface="x"),
+    )
+    pools = ServiceLoadBalancer(POOL.addresses, pools=(named, absent, AddressPool("c", ("10.31.0.8/30",), "bgp")))
+    assert usable_networks(pools, root) == ("10.30.0.0/24", "192.0.2.8/30")
+    base = spec("10.30.0.200", "192.0.2.9", pool=pools)
+    assert b"announced" not in msgspec.json.encode(services_file(base, {3: "aa" * 32}, root))
+    routed = (
+        ServiceAddress("10.31.0.8", "ns/a", (WORKER.address,), health_check_node_port=30000, bgp=True),
+        ServiceAddress("10.31.0.9", "ns/b", draining=(WORKER.address,), bgp=True),
+    )
+    made = services_file(
+        msgspec.structs.replace(base, service_addresses=base.service_addresses + routed), {3: "aa" * 32}, root
+    )
+    assert [each.interface for each in made.addresses] == ["eth0", "vlan9"]
+    assert [(each.local, each.leaving) for each in made.announced or ()] == [(True, False), (False, True)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from kubefort.config.validation import validate
 from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
-from kubefort.model.service_addresses import ServiceLoadBalancer, usable_addresses
+from kubefort.model.service_addresses import AddressPool, ServiceLoadBalancer, usable_addresses
 
 
 def severities(pool: ServiceLoadBalancer) -> set[str]:
@@ -46,3 +46,29 @@ def test_ipvs_needs_strict_arp() -> None:
 def test_network_and_broadcast_addresses_are_skipped() -> None:
     assert severities(ServiceLoadBalancer(("10.0.1.0/24",))) == {"warning"}
     assert usable_addresses(("10.0.1.254-10.0.2.1", "fd00::/127")) == ("10.0.1.254", "10.0.2.1", "fd00::1")
+
+
+@pytest.mark.parametrize(
+    ("pool", "expected"),
+    [
+        (AddressPool("b", ("10.0.1.7",), interface="eth1"), set()),
+        (AddressPool("b", ("10.0.1.7",), "bgp"), {"warning"}),
+        (AddressPool("b", ("10.0.1.7",), "bgp", interface="eth1"), {"error", "warning"}),
+        (AddressPool("b", ("10.0.1.7",), interface="a b"), {"error"}),
+        (AddressPool("b", ("10.0.0.6-10.0.0.8",)), {"error"}),
+        (AddressPool("b", ("10.0.0.100",)), {"error"}),
+        (AddressPool("b", ("172.16.0.0/20",)), {"error"}),
+        (AddressPool("b", ()), {"error"}),
+        (AddressPool("default", ("10.0.1.7",)), {"error"}),
+        (AddressPool("Not valid", ("10.0.1.7",)), {"error"}),
+    ],
+)
+def test_second_pool(pool: AddressPool, expected: set[str]) -> None:
+    assert severities(ServiceLoadBalancer(("10.0.0.7",), pools=(pool,))) == expected
+
+
+def test_new_addresses_replace_those_of_the_first_layer_2_pool() -> None:
+    routed, near = AddressPool("a", ("10.0.1.7",), "bgp"), AddressPool("b", ("10.0.0.7",))
+    new = ("10.0.2.7",)
+    assert ServiceLoadBalancer(pools=(routed, near)).with_layer2(new).all_pools == (routed, AddressPool("b", new))
+    assert ServiceLoadBalancer(pools=(routed,)).with_layer2(new).all_pools == (AddressPool("default", new), routed)
