@@ -273,6 +273,33 @@ groups:
           summary: "Several hosts hold the virtual IP."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortvirtualipheldtwice
 
+      - alert: KubefortVirtualIPNotAnnounced
+        expr: group by (job) (kubefort_problem{reason="VipNotAnnounced", severity="error"})
+        for: 2m
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "No host announces the virtual IP over BGP."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortvirtualipnotannounced
+
+      - alert: KubefortBgpSessionDown
+        expr: count by (job, peer) (max by (job, host, peer) (max_over_time(kubefort_host_bgp_session_up[1m])) == 0)
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts have no BGP session with {{ $labels.peer }}."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortbgpsessiondown
+
+      - alert: KubefortBfdSessionDown
+        expr: count by (job, peer) (max by (job, host, peer) (max_over_time(kubefort_host_bfd_session_up[1m])) == 0)
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts have BGP but no BFD with {{ $labels.peer }}."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortbfdsessiondown
+
       - alert: KubefortServiceAddressFault
         expr: |
           max by (job, reason) (kubefort_service_address_problems{reason=~"AddressNotHeld|AddressHeldTwice|AddressConflict"}) > 0

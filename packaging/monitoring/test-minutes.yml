@@ -269,6 +269,27 @@ tests:
       - {expr: *firing , eval_time: 5m, exp_samples: []}
       - {expr: *firing , eval_time: 9m, exp_samples: [{labels: '{alertname="KubefortVirtualIPHeldTwice"}', value: 1}]}
 
+  - name: BGP, with one alert for the hosts of a peer, and none for a host without a peer
+    interval: 30s
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="VipNotAnnounced",severity="warning"}', values: 1x60}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="VipNotAnnounced",severity="error"}', values: _x20 1x40}
+      - {series: 'kubefort_host_bgp_session_up{job="kubefort",instance="a",host="w1",peer="10.0.0.1"}', values: 0x60}
+      - {series: 'kubefort_host_bgp_session_up{job="kubefort",instance="a",host="w2",peer="10.0.0.1"}', values: 0x60}
+      - {series: 'kubefort_host_bgp_session_up{job="kubefort",instance="a",host="w2",peer="10.0.0.2"}', values: 0x4 1x60}
+      - {series: 'kubefort_host_bfd_session_up{job="kubefort",instance="a",host="w2",peer="10.0.0.2"}', values: _x5 0x60}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 4m, exp_samples: []}
+      - {expr: *firing , eval_time: 6m, exp_samples: [{labels: '{alertname="KubefortBgpSessionDown"}', value: 1}]}
+      - expr: *firing
+        eval_time: 13m
+        exp_samples:
+          - {labels: '{alertname="KubefortBgpSessionDown"}', value: 1}
+          - {labels: '{alertname="KubefortBfdSessionDown"}', value: 1}
+          - {labels: '{alertname="KubefortVirtualIPNotAnnounced"}', value: 1}
+
   - name: Service addresses
     interval: 30s
     input_series:

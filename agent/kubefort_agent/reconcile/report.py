@@ -18,6 +18,7 @@ from kubefort.model.crash_signatures import explain
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import (
     MAX_LINES,
+    BgpStatus,
     CertificateState,
     Check,
     Condition,
@@ -66,6 +67,7 @@ class Report:
         self._vip: dict[str, object] | None = {}
         self._service_addresses: ServiceAddressStatus | None = None
         self._service_networks: tuple[str, ...] | None = None
+        self._bgp: BgpStatus | None = None
         self._certificates: tuple[CertificateState, ...] = ()
         self._runtime: RuntimeStatus | None = None
         self._warnings: dict[str, tuple[Check, ...]] = {}
@@ -157,6 +159,12 @@ class Report:
             self._service_addresses = status
             self.changed.set()
 
+    def bgp(self, status: BgpStatus | None) -> None:
+        """Record the BGP sessions and announcements."""
+        if status != self._bgp:
+            self._bgp = status
+            self.changed.set()
+
     def service_networks(self, networks: tuple[str, ...] | None) -> None:
         """Record the networks in which the host can hold Service addresses."""
         if networks != self._service_networks:
@@ -235,6 +243,7 @@ class Report:
             restore_check=restore_check.passed(self._root) if spec and spec.restore_check else "",
             checks=self._health,
             busy=self.grace.is_busy(),
+            bgp=self._bgp,
         )
 
     def summary(self) -> str:

@@ -23,6 +23,7 @@ from kubefort_agent import runmodes
 from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.host.routes import AddressWatch
+from kubefort_agent.reconcile.bgpwatch import BgpWatch
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
 from kubefort_agent.reconcile.healthwatch import HealthWatch
@@ -138,6 +139,7 @@ class Agent:
                 self._reconciler.certificates.run(),
                 VipWatch(self._report, lambda: self._specs.spec).run(),
                 ServiceWatch(self._report, lambda: self._specs.spec, self._root).run(),
+                BgpWatch(self._report, lambda: self._specs.spec, self._host).run(),
                 ForwardingWatch(lambda: self._specs.spec, self._root).run(),
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),

@@ -18,9 +18,9 @@ from pathlib import Path
 import msgspec
 from kubefort import __version__
 from kubefort.errors import KubefortError, describe
-from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY, unit_name
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import document
+from kubefort.model import bgp, document
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.spec import NodeSpec
 from kubefort.model.support import LOGS, MAX_FILE_BYTES, SupportPart
@@ -31,7 +31,7 @@ from kubefort.system import paths
 from kubefort.system.process import run, stream
 
 from kubefort_agent import runmodes
-from kubefort_agent.host import journal, podlog
+from kubefort_agent.host import bird, journal, podlog
 from kubefort_agent.host.child import command_line
 from kubefort_agent.host.containerd_config import locations
 from kubefort_agent.host.loglines import Log
@@ -40,7 +40,7 @@ AT_ONCE = 4
 STEP_TIMEOUT_S = 15.0
 PART_LENGTH = 1 << 15
 
-_UNITS = "kubefort-agent kubefort-coordinator kubefort-vip kubelet containerd"
+_UNITS = "kubefort-agent kubefort-coordinator kubefort-vip kubefort-bird kubelet containerd"
 _PROPERTIES = (
     "Id,UnitFileState,ActiveState,SubState,Result,ConditionResult,NRestarts,ActiveEnterTimestamp,MemoryCurrent"
 )
@@ -89,6 +89,7 @@ async def collect(root: Path, since: float, tail: int) -> AsyncIterator[SupportP
         **{f"config/{name}": functools.partial(host.config, path) for name, path in CONFIG_FILES.items()},
         **{f"facts/{name}.txt": functools.partial(host.facts, name) for name in COMMANDS},
         "health.json": host.health,
+        "facts/bgp.txt": host.bgp,
         "facts/plan.txt": host.plan,
     }
 
@@ -140,6 +141,13 @@ class _Host:
     async def plan(self) -> Content:
         return self.known.lines((await self._agent("plan")).splitlines()), ""
 
+    async def bgp(self) -> Content:
+        """Ask BIRD, whose replies have no passwords. Its configuration file has them, and is left out."""
+        path, commands = self._path(bgp.CONTROL_SOCKET), ("show status", "show protocols all", "show bfd sessions")
+        replies = [f"$ {each}\n{await bird.ask(path, each)}" for each in commands if path.exists()]
+        lines, problem = _whole_lines("\n".join(replies))
+        return self.known.lines(lines), problem
+
     async def config(self, path: Path) -> Content:
         if not self._path(path).is_file():
             return [], ""
@@ -186,7 +194,7 @@ class _Host:
             return journal.read(journal.KERNEL, query)
         if name in (*CONTROL_PLANE_COMPONENTS, PROXY) and podlog.runs(self._root, name):
             return podlog.read(name, query, self._root)
-        return journal.read(f"{name if name not in ('haproxy', 'nginx') else f'kubefort-{name}'}.service", query)
+        return journal.read(f"{unit_name(name)}.service", query)
 
 
 def _whole_lines(text: str) -> tuple[Sequence[str], str]:

@@ -6,6 +6,8 @@ import click
 
 from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
 
+MAX_HOSTS = 20
+
 
 @click.group()
 def command() -> None:
@@ -25,6 +27,9 @@ def status(context: click.Context, output: Output) -> None:
     clock offset. For each address of a Service of type LoadBalancer, it shows the holder and its backups. The exit code
     is 1 if no host or more than one host holds an address.
 
+    With BGP, the output shows the hosts that announce each address, and the BGP sessions. Of more than 20 hosts,
+    it lists only some, including the first with each problem. The exit code is 1 if no host announces an address.
+
     \b
     Examples:
       # Show the state of the virtual IP
@@ -41,8 +46,12 @@ def status(context: click.Context, output: Output) -> None:
     from kfctl.output.vip import document, page
 
     overview = call(config_of(context), lambda client: client.overview(CONTROL_PLANES))
-    if names := {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}:
-        overview = call(config_of(context), lambda client: client.overview(HostQuery(names=tuple(names))))
+    names = {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}
+    uses_bgp = bool(overview.cluster and overview.cluster.bgp) or any(each.bgp for each in members(overview))
+    if names or uses_bgp:
+        by_name = names and not (uses_bgp and overview.summary.hosts <= MAX_HOSTS)
+        query = HostQuery(names=tuple(names)) if by_name else HostQuery(limit=MAX_HOSTS)
+        overview = call(config_of(context), lambda client: client.overview(query))
     if output == "json":
         echo_json(document(overview))
     else:

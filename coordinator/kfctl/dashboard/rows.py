@@ -9,7 +9,7 @@ from kubefort.diagnosis.cluster import FLEET_CA_WARNING_S
 from kubefort.model.concerns import EXPIRES_SOON_S
 from kubefort.model.health import Problem
 from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import Event
+from kubefort.model.status import BgpStatus, Event
 from msgspec.structs import asdict
 
 from kfctl.dashboard.paging import Data
@@ -31,6 +31,8 @@ def host(each: HostOverview) -> Data:
     notes += [f"stage {each.stage}"] if each.stage != "node" else []
     notes += [f"certificate {each.identity}"] if each.identity != "valid" else []
     notes += ["reboot required"] if status and status.reboot_required else []
+    sessions = status.bgp.sessions if status and status.bgp and each.connected else ()
+    notes += [f"{'BFD' if one.established else 'BGP'} with {one.peer} is down" for one in sessions if one.is_faulty]
     return {
         "name": each.name,
         "state": each.state,
@@ -55,6 +57,7 @@ def host_details(each: HostOverview) -> Data:
         "booted": status.booted if status else 0.0,
         "labels": [f"{key}={value}" for key, value in each.labels.items()],
         "pending": [pending.message for pending in status.pending[:MAX_QUOTED_LINES]] if status else [],
+        "bgp": _bgp(status.bgp) if status and status.bgp else None,
         "components": [
             {
                 "name": name,
@@ -65,6 +68,16 @@ def host_details(each: HostOverview) -> Data:
             }
             for name in dict.fromkeys((*each.run_modes, *conditions))
         ],
+    }
+
+
+def _bgp(status: BgpStatus) -> Data:
+    notes = {**dict.fromkeys(status.reduced, " (reduced)"), **dict.fromkeys(status.leaving, " (leaving)")}
+    return {
+        "unknown": status.unknown,
+        "sessions": with_defaults(status.sessions),
+        "announced": [each + notes.get(each, "") for each in status.announced[:MAX_QUOTED_LINES]],
+        "announcedTotal": len(status.announced),
     }
 
 
@@ -94,12 +107,16 @@ def addresses(overview: Overview) -> list[Data]:
             "uncertain": not away.isdisjoint(able),
         }
 
-    rows = [row(s.address, s.service, s.holders, s.candidates, s.draining) for s in overview.service_addresses]
+    rows = [
+        {**row(s.address, s.service, s.holders, s.candidates, s.draining), "bgp": s.bgp}
+        for s in overview.service_addresses
+    ]
     if overview.cluster is None or overview.cluster.vip is None:
         return rows
     members = [each.name for each in vip.members(overview)]
     api = row(overview.cluster.vip.address, "Kubernetes API", vip.holders(overview), members, ())
-    return [{**api, "uncertain": not all(each.known for each in vip.members(overview))}, *rows]
+    uncertain = not all(each.known for each in vip.members(overview))
+    return [{**api, "uncertain": uncertain, "bgp": overview.cluster.vip.mode == "bgp"}, *rows]
 
 
 def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None) -> list[Data]:

@@ -56,8 +56,10 @@ def _cluster(overview: Overview) -> str:
     cluster = overview.cluster
     if cluster is None:
         return f"No cluster yet. Coordinator: Kubefort {overview.version}"
-    held, newest = " and ".join(holders(overview)), newest_snapshot(overview)
-    holder = "holder unknown" if holder_fault(members(overview)) == Reason.UNKNOWN else f"held by {held or 'no host'}"
+    anycast, newest = cluster.vip is not None and cluster.vip.mode == "bgp", newest_snapshot(overview)
+    held = (", " if anycast else " and ").join(holders(overview)) or "no host"
+    holder = f"announced over BGP by {held}" if anycast else f"held by {held}"
+    holder = "holder unknown" if holder_fault(members(overview)) == Reason.UNKNOWN else holder
     rows = [
         ("Cluster", f"{cluster.name}, Kubernetes {cluster.kubernetes_version}"),
         ("Endpoint", cluster.endpoint or "the first control-plane host"),

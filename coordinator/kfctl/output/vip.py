@@ -1,12 +1,14 @@
-"""Format `kfctl vip status`: the virtual IP and the Service addresses, as text and as JSON. Does no I/O."""
+"""Format `kfctl vip status`: the virtual IP, Service addresses and BGP sessions, as text and as JSON. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.diagnosis.vip import Member, conflicting_routers, holder_fault, holders, members
+from kubefort.diagnosis import bgp
+from kubefort.diagnosis.vip import Member, conflicting_routers, holder_fault, holders, members, why_not_announced
 from kubefort.model.health import Reason
-from kubefort.model.overview import Overview, ServiceAddressOverview
+from kubefort.model.overview import HostOverview, Overview, ServiceAddressOverview
+from kubefort.model.status import BgpSession, BgpStatus, host_route
 from kubefort.model.vip import VipStatus
 
 from kfctl.output.formatting import columns, duration
@@ -17,6 +19,7 @@ def document(overview: Overview) -> dict[str, object]:
     vip, held = overview.cluster.vip if overview.cluster else None, holders(overview)
     return {
         "address": vip.address if vip else "",
+        "mode": vip.mode if vip else "",
         "holder": held[0] if len(held) == 1 else "",
         "holders": held,
         "hosts": [
@@ -24,12 +27,13 @@ def document(overview: Overview) -> dict[str, object]:
             for each in members(overview)
         ],
         "services": _service_entries(overview),
+        "bgp": [{"name": host.name, "connected": host.connected, "status": each} for host, each in _speakers(overview)],
     }
 
 
 def page(overview: Overview) -> str:
     """Return the text that `kfctl vip status` prints."""
-    return "\n\n".join(filter(None, (_virtual_ip(overview), _service_addresses(overview))))
+    return "\n\n".join(filter(None, (_virtual_ip(overview), _service_addresses(overview), _sessions(overview))))
 
 
 def _virtual_ip(overview: Overview) -> str:
@@ -37,8 +41,12 @@ def _virtual_ip(overview: Overview) -> str:
     if vip is None:
         return "The cluster has no virtual IP."
     seen = members(overview)
-    parts = [columns([("Virtual IP", vip.address), *_facts(seen)])]
-    if seen:
+    facts = _announcers(seen) if vip.mode == "bgp" else _facts(seen)
+    parts = [columns([("Virtual IP", vip.address), *facts])]
+    if seen and vip.mode == "bgp":
+        rows = (_announcer_row(each, host_route(vip.address)) for each in seen)
+        parts.append(columns([("HOST", "ANNOUNCES", "HEALTHY", "SESSIONS", "REASON"), *rows]))
+    elif seen:
         heading = (
             "HOST",
             "STATE",
@@ -56,6 +64,58 @@ def _virtual_ip(overview: Overview) -> str:
     if notes:
         parts.append("\n".join(("Warnings:", *notes)))
     return "\n\n".join(parts)
+
+
+def _announcers(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:
+    names = ", ".join(each.name for each in seen if each.holds) or "none"
+    yield "Announced by", "unknown" if holder_fault(seen) == Reason.UNKNOWN else names
+
+
+def _announcer_row(member: Member, route: str) -> tuple[str, ...]:
+    if not member.known:
+        why = "no answer in time" if member.connected else "the agent is not connected"
+        return member.name, "unknown", "-", "-", why
+    own, status = member.bgp or BgpStatus(), member.status
+    announces = "reduced" if route in own.reduced else "leaving" if route in own.leaving else "yes"
+    why = f"for {duration(status.since_s)}: {status.reason}" if status else "kubefort-vip is not responding"
+    return (
+        member.name,
+        announces if member.holds else "no",
+        "-" if status is None else "yes" if status.health.healthy else "no",
+        f"{len(own.established)}/{len(own.sessions)}",
+        why if member.holds else why_not_announced(member),
+    )
+
+
+def _speakers(overview: Overview) -> list[tuple[HostOverview, BgpStatus]]:
+    hosts = sorted(overview.known_hosts, key=lambda host: host.name)
+    return [(host, host.status.bgp) for host in hosts if host.status is not None and host.status.bgp is not None]
+
+
+def _sessions(overview: Overview) -> str:
+    """Return the table of BGP sessions and their problems, or "" if no host has a peer."""
+    rows, notes = list[tuple[str, ...]](), list[str]()
+    for host, status in _speakers(overview):
+        if not host.connected or status.unknown or not status.sessions:
+            state = "unknown" if not host.connected or status.unknown else "BIRD is not responding"
+            rows.append((host.name, "-", "-", "-", state, "-", "-", "-"))
+            continue
+        rows += (_session_row(host.name, each, overview.time) for each in status.sessions)
+        faults = (bgp.words(each, host.name, host.address) for each in status.sessions if each.is_faulty)
+        notes += (f"  {host.name}: {what}; {why}" for what, why, _ in faults)
+    if not rows:
+        return ""
+    parts = [columns([("HOST", "BGP PEER", "PEER AS", "LOCAL AS", "STATE", "FOR", "BFD", "ANNOUNCED"), *rows])]
+    if (more := overview.summary.hosts - len(overview.known_hosts)) > 0:
+        parts.append(f"{more} more hosts are not listed. `kfctl status` reports the problems of all sessions.")
+    if notes:
+        parts.append("\n".join(("Warnings:", *notes)))
+    return "\n\n".join(parts)
+
+
+def _session_row(host: str, each: BgpSession, now: float) -> tuple[str, ...]:
+    state, age = f"down ({each.failure})" if each.failure else each.state, duration(max(0.0, now - each.since))
+    return host, each.peer, str(each.peer_as), str(each.local_as), state, age, each.bfd or "off", str(each.exported)
 
 
 def _facts(seen: tuple[Member, ...]) -> Iterator[tuple[str, str]]:

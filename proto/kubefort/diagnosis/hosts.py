@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kubefort.diagnosis import bgp
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
 from kubefort.model import concerns, etcd_copies, fleet
@@ -12,7 +13,7 @@ from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostGroup, HostOverview, Overview
-from kubefort.model.status import CertificateState, Check, Condition, Facts
+from kubefort.model.status import BgpSession, CertificateState, Check, Condition, Facts
 from kubefort.model.text import duration
 from kubefort.system.paths import ETCD_DATA
 
@@ -124,6 +125,8 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
         return unhealthy(name, evidence, host.run_modes.get(evidence.name, ""), now, connected=host.connected)
     if isinstance(evidence, Check):
         words = _check(concern.reason, evidence, name)
+    elif isinstance(evidence, BgpSession):
+        words = bgp.words(evidence, name, host.address)
     elif isinstance(evidence, CertificateState):
         words = _certificate(concern.reason, evidence, name, now)
     else:
@@ -208,6 +211,10 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
             what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
             why = "certificates, leases and VRRP advertisements require synchronized clocks"
             return what, why, f"on {name}: timedatectl    # compare with the coordinator's host"
+        case Reason.UNKNOWN:
+            return "the state of BGP is unknown", "BIRD did not answer in time", f"on {name}: uptime; top"
+        case Reason.BGP_NOT_RESPONDING:
+            return "BIRD is not responding, or has no peers", "", f"on {name}: {bgp.LOGS}"
         case Reason.HOST_PAUSED:
             what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
             return what, f"pending changes: {pending}" if pending else "", f"kfctl node unpause {name}"

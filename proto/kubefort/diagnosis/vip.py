@@ -8,6 +8,7 @@ from typing import Literal
 
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.status import BgpStatus
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
 
@@ -20,6 +21,7 @@ class Member:
 
     Attributes:
         known: Whether the rest is current. If not, the host may or may not hold the address.
+        holds: Whether the host holds the address or, if `anycast`, announces it over BGP.
         answers: Whether kubefort-vip responds on the host.
         status: None if kubefort-vip does not respond, or responds in a format that this version cannot decode.
         clock: The host's clock minus the coordinator's in seconds, or None if unknown.
@@ -34,42 +36,67 @@ class Member:
     status: VipStatus | None
     clock: float | None
     etcd: str = ""
+    anycast: bool = False
+    bgp: BgpStatus | None = None
 
 
 def members(overview: Overview) -> tuple[Member, ...]:
     """Return the control-plane hosts of the cluster, sorted by name."""
     planes, found = overview.control_planes, overview.health.problems if overview.health else ()
     late = {name for each in found if each.reason in (Reason.AGENT_TIMEOUT, Reason.PENDING) for name in each.hosts}
-    return tuple(_member(host, late=host.name in late) for host in sorted(planes, key=lambda host: host.name))
+    vip = overview.cluster.vip if overview.cluster else None
+    announced = vip.address if vip and vip.mode == "bgp" else ""
+    ordered = sorted(planes, key=lambda host: host.name)
+    return tuple(_member(host, announced, late=host.name in late) for host in ordered)
 
 
-def _member(host: HostOverview, *, late: bool) -> Member:
+def _member(host: HostOverview, announced: str, *, late: bool) -> Member:
     status = host.status
     clock = status.facts.time - host.last_seen if status is not None and status.facts.time and host.last_seen else None
     raw = status.vip if status is not None else {}
     etcd = status.condition("etcd") if status is not None else None
+    bgp = status.bgp if status is not None else None
+    holds = bgp is not None and bgp.announces(announced) if announced else bool(raw.get("holder"))
+    slow = late or bool(announced and bgp and bgp.unknown)
     return Member(
         host.name,
         host.connected,
-        known=host.connected and status is not None and not status.vip_unknown and not late,
+        known=host.connected and status is not None and not status.vip_unknown and not slow,
         answers=bool(raw),
-        holds=host.connected and bool(raw.get("holder")),
+        holds=host.connected and holds,
         status=status_of(raw),
         clock=None if clock is None else round(clock, 3),
         etcd=etcd.message if etcd is not None and etcd.failed else "",
+        anycast=bool(announced),
+        bgp=bgp,
     )
 
 
 def holders(overview: Overview) -> tuple[str, ...]:
-    """Return the hosts that report holding the virtual IP. A healthy cluster has exactly one."""
+    """Return the hosts that report holding the virtual IP. A healthy cluster has one, or with BGP at least one."""
     return tuple(member.name for member in members(overview) if member.holds)
 
 
 def holder_fault(seen: tuple[Member, ...]) -> Reason | None:
-    """Return None if one host holds the virtual IP. UNKNOWN means that only one that could not be asked may hold it."""
+    """Return None if the virtual IP is served. UNKNOWN means that only a host that could not be asked may serve it."""
+    anycast = any(each.anycast for each in seen)
     if not any(each.holds for each in seen):
-        return Reason.VIP_NOT_HELD if all(each.known for each in seen) else Reason.UNKNOWN
-    return Reason.VIP_HELD_TWICE if sum(each.holds and each.known for each in seen) > 1 else None
+        nobody = Reason.VIP_NOT_ANNOUNCED if anycast else Reason.VIP_NOT_HELD
+        return nobody if all(each.known for each in seen) else Reason.UNKNOWN
+    return Reason.VIP_HELD_TWICE if not anycast and sum(each.holds and each.known for each in seen) > 1 else None
+
+
+def why_not_announced(member: Member) -> str:
+    """Return why a host does not announce the virtual IP over BGP."""
+    if member.bgp is None:
+        return "no BGP peer selects the host"
+    if not member.bgp.established:
+        return "no BGP session is established"
+    if member.status is None:
+        return "kubefort-vip is not responding"
+    if not member.status.health.healthy:
+        return f"the API server is unhealthy: {member.status.health.reason}"
+    return "no established session carries its IP family" if member.status.holder else member.status.reason
 
 
 def conflicting_routers(status: VipStatus) -> tuple[str, ...]:
@@ -92,6 +119,10 @@ def problems(overview: Overview) -> Iterator[Problem]:
         elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
             what = "foreign VRRP routers conflict with the virtual IP"
             yield Problem(Reason.VIP_ROUTER_CONFLICT, what, why, "kfctl vip status", (member.name,), "warning")
+        elif member.known and member.anycast and member.bgp is None and held:
+            what, why = f"the host cannot announce the virtual IP {address}", why_not_announced(member)
+            command = "add a peer for the host to bgp.peers in cluster.yaml, and run `kfctl apply`"
+            yield Problem(Reason.VIP_NOT_ANNOUNCED, what, why, command, (member.name,), "warning")
     fault = holder_fault(seen)
     if fault == Reason.UNKNOWN:
         why = f"no current report from {', '.join(member.name for member in seen if not member.known)}"
@@ -100,6 +131,9 @@ def problems(overview: Overview) -> Iterator[Problem]:
     elif fault == Reason.VIP_NOT_HELD:
         command = f"on a control-plane host: systemctl status kubefort-vip; {_LOGS}"
         yield Problem(Reason.VIP_NOT_HELD, f"no host holds the virtual IP {address}", "", command, (), severity)
+    elif fault == Reason.VIP_NOT_ANNOUNCED:
+        why = "; ".join(f"{member.name}: {why_not_announced(member)}" for member in seen)
+        yield Problem(fault, f"no host announces the virtual IP {address}", why, "kfctl vip status", (), severity)
     elif fault == Reason.VIP_HELD_TWICE:
         what = f"more than one host holds the virtual IP {address}"
         why = f"{', '.join(held)} each reported holding it; check that VRRP advertisements pass between them"

@@ -6,10 +6,10 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from kubefort.model import reasons
+from kubefort.model import bgp, reasons
 from kubefort.model.health import Reason
 from kubefort.model.overview import HostGroup, HostOverview
-from kubefort.model.status import CertificateState, Check, Condition, NodeStatus
+from kubefort.model.status import BgpSession, CertificateState, Check, Condition, NodeStatus
 
 EXPIRES_SOON_S = 30 * 86400.0
 """The alert KubefortCertificateExpiring has the same limit."""
@@ -28,7 +28,7 @@ class Concern(NamedTuple):
     severity: Literal["error", "warning"] = "error"
 
 
-Evidence = Check | Condition | CertificateState | None
+Evidence = BgpSession | Check | Condition | CertificateState | None
 DISCONNECTED = Concern(Reason.AGENT_DISCONNECTED)
 
 
@@ -62,6 +62,8 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
         elif condition.unknown:
             yield Concern(Reason.UNKNOWN, condition.name, "warning"), condition
     yield from _certificates(status, now)
+    if host.connected:
+        yield from _bgp(status)
     if host.paused_until > now:
         yield Concern(Reason.HOST_PAUSED, "", "warning"), None
     elif host.diverged:
@@ -105,6 +107,23 @@ def _certificates(status: NodeStatus, now: float) -> Iterator[tuple[Concern, Evi
             yield Concern(Reason.SERVED_CERTIFICATE_EXPIRING, each.name), each
         if each.bundled_with:
             yield Concern(Reason.CA_ROTATION_UNFINISHED, each.bundled_with, "warning"), each
+
+
+def _bgp(status: NodeStatus) -> Iterator[tuple[Concern, Evidence]]:
+    """Group by cause and not by peer, because a large fleet has hundreds of peers."""
+    if status.bgp is None or ((condition := status.condition(bgp.COMPONENT)) and not condition.ok):
+        return
+    if status.bgp.unknown:
+        yield Concern(Reason.UNKNOWN, bgp.COMPONENT, "warning"), None
+        return
+    if not status.bgp.sessions and status.converged:
+        yield Concern(Reason.BGP_NOT_RESPONDING), None
+    all_down = all(each.state == "down" for each in status.bgp.sessions)
+    for each in status.bgp.sessions:
+        if each.state == "down":
+            yield Concern(Reason.BGP_SESSION_DOWN, each.failure or "", "error" if all_down else "warning"), each
+        elif each.is_faulty:
+            yield Concern(Reason.BFD_SESSION_DOWN, "", "warning"), each
 
 
 def next_change(host: HostOverview, now: float) -> float:

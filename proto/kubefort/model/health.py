@@ -99,6 +99,9 @@ class Reason(enum.StrEnum):
     VERSION_MISMATCH = "VersionMismatch"
     REBOOT_REQUIRED = "RebootRequired"
     REBOOT_UNRESOLVED = "RebootUnresolved"
+    BGP_SESSION_DOWN = "BgpSessionDown"
+    BFD_SESSION_DOWN = "BfdSessionDown"
+    BGP_NOT_RESPONDING = "BgpNotResponding"
 
     # Of the whole cluster; see kubefort.diagnosis.
     NO_CLUSTER = "NoCluster"
@@ -110,6 +113,7 @@ class Reason(enum.StrEnum):
     EXTERNAL_CSR_PENDING = "ExternalCSRPending"
     VIP_NOT_RESPONDING = "VipNotResponding"
     VIP_NOT_HELD = "VipNotHeld"
+    VIP_NOT_ANNOUNCED = "VipNotAnnounced"
     VIP_HELD_TWICE = "VipHeldTwice"
     VIP_ROUTER_CONFLICT = "VipRouterConflict"
     SNAPSHOT_MISSING = "SnapshotMissing"

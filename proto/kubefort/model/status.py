@@ -175,6 +175,7 @@ class BgpFailure(enum.StrEnum):
     PEER_AS = "PeerASMismatch"
     MD5 = "PasswordMismatch"
     NO_ANSWER = "PortNotAnswering"
+    FILTERED = "PortFiltered"
     UNREACHABLE = "PeerUnreachable"
     NOT_ADJACENT = "PeerNotAdjacent"
     REFUSED = "ConnectionRefused"
@@ -192,7 +193,7 @@ class BgpSession(AgentReport, frozen=True):
         failure: Why the session is down, otherwise None. `evidence` is what the host saw.
         bfd: The state of BFD with the peer, or "" if BFD is off. "starting" has not had enough time to come up.
         since: The Unix time at which the agent first saw the session established, or not established.
-        exported: The number of routes that the host announces to the peer. `imported` counts those that it accepts.
+        exported: The number of routes that the host announces to the peer.
     """
 
     peer: Address
@@ -204,11 +205,14 @@ class BgpSession(AgentReport, frozen=True):
     bfd: Literal["", "starting", "up", "down"] = ""
     since: float = 0.0
     exported: int = 0
-    imported: int = 0
 
     @property
     def established(self) -> bool:
         return self.state == "established"
+
+    @property
+    def is_faulty(self) -> bool:
+        return self.state == "down" or (self.established and self.bfd == "down")
 
 
 _Prefixes = Annotated[tuple[str, ...], Limit(items=MAX_POOL + 8, valid=is_network, expected="a CIDR")]
@@ -264,7 +268,7 @@ class NodeStatus(AgentReport, frozen=True):
         restore_check: The token of the spec's restore check, once that has passed.
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
         busy: The host is overloaded, which may explain a timeout.
-        bgp: None if the host does not run BGP, or the agent has not asked BIRD yet. It does not affect `healthy`.
+        bgp: None if the host has no BGP peer. It does not affect `healthy`.
     """
 
     observed_generation: int

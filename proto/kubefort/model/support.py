@@ -15,11 +15,11 @@ MAX_HOST_BYTES = 16 << 20
 
 LOGS = (
     *("kubefort-agent", "kubefort-coordinator", "kubefort-vip", "kubelet", "containerd", "kernel", "etcd"),
-    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "haproxy", "nginx"),
+    *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "haproxy", "nginx", "bird"),
 )
 FACTS = (
     *("versions", "system", "addresses", "routes", "sockets", "units", "disks", "firewall", "sysctls", "processes"),
-    *("runtime", "files", "plan"),
+    *("runtime", "files", "bgp", "plan"),
 )
 CONFIGS = (
     *("agent.yaml", "kubelet.yaml", "kubeadm-flags.env", "resolv.conf", "cni.conflist", "etcd.yaml"),

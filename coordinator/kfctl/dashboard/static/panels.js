@@ -40,7 +40,8 @@ export function HostTable({ hosts, brief, empty }) {
   return html`<${Table} columns=${columns.slice(0, brief ? 5 : undefined)} rows=${hosts} rowKey=${(host) => host.name} empty=${empty} />`;
 }
 
-function Holder({ address: { holders, uncertain } }) {
+function Holder({ address: { holders, uncertain, bgp } }) {
+  if (bgp && holders.length) return html`<${Hosts} names=${holders} /> <span class="muted">over BGP</span>`;
   if (holders.length === 1) return html`<${Hosts} names=${holders} />`;
   if (holders.length) return html`<${Status} word="Conflict" tone="bad" /> <${Hosts} names=${holders} />`;
   return html`<${Status} word=${uncertain ? "Unknown" : "No host"} tone=${uncertain ? "warn" : "bad"} />`;
@@ -55,6 +56,29 @@ export function AddressTable({ addresses, brief, empty = "The cluster has no vir
     ["Draining", (each) => html`<${Hosts} names=${each.draining} />`, "optional"],
   ];
   return html`<${Table} columns=${columns.slice(0, brief ? 4 : undefined)} rows=${addresses} rowKey=${(each) => each.address} empty=${empty} />`;
+}
+
+export function Bgp({ bgp, connected }) {
+  const known = connected && !bgp.unknown;
+  const state = (each) => {
+    if (!known) return html`<${Status} word="Unknown" />`;
+    const [word, tone] = { established: ["Established", "good"], connecting: ["Connecting", "warn"], down: ["Down", "bad"] }[each.state];
+    return html`<${Status} word=${word} tone=${tone} />`;
+  };
+  const columns = [
+    ["Peer", (each) => each.peer, "tight"],
+    ["Status", state],
+    ["Since", (each) => html`<${Ago} time=${each.since} />`, "tight optional"],
+    ["Peer AS", (each) => each.peerAs, "tight"],
+    ["Local AS", (each) => each.localAs, "tight optional"],
+    ["BFD", (each) => each.bfd || "off", "tight"],
+    ["Cause", (each) => each.failure && `${each.failure}: ${each.evidence}`, "muted"],
+  ];
+  const more = bgp.announcedTotal - bgp.announced.length;
+  return html`<${Panel} title="BGP">
+    <${Table} columns=${columns} rows=${bgp.sessions} rowKey=${(each) => each.peer} empty="BIRD is not responding." />
+    ${known && html`<${Note}>Announced: ${bgp.announced.join(", ") || "nothing"}${more > 0 && ` and ${more} more`}<//>`}
+  <//>`;
 }
 
 export function Etcd({ etcd, more }) {

@@ -1,6 +1,6 @@
 // The views. Each receives the `view` of kfctl's answer (views.py).
 
-import { AddressTable, CertificateTable, Etcd, EventTable, Findings, HostTable, Snapshots } from "./panels.js";
+import { AddressTable, Bgp, CertificateTable, Etcd, EventTable, Findings, HostTable, Snapshots } from "./panels.js";
 import {
   Ago, Choice, Facts, Note, Pager, Panel, Search, Status, Table, age, count, html, now, number, size,
 } from "./parts.js";
@@ -91,6 +91,7 @@ function Host({ host, loading, error, ...view }) {
       <//>
       <${Panel} title="Components"><${Table} columns=${columns} rows=${view.components} empty="No components run yet." /><//>
     </div>
+    ${view.bgp && html`<${Bgp} bgp=${view.bgp} connected=${view.connected} />`}
     <${Findings} findings=${view.findings} />
     <${Panel} title="Events" more=${href("events", { q: host.name })}><${EventTable} events=${view.events} /><//>
     <${Panel} title="Certificates"><${CertificateTable} certificates=${view.certificates} /><//>`;

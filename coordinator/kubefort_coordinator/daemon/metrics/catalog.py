@@ -57,7 +57,9 @@ PHASES = _add("operation_phases", "kind status", "Phases of the running operatio
 PROGRESS = _add(
     "operation_progress_timestamp_seconds", "kind", "When the slowest running operation last started or ended a phase."
 )
-VIP_HOLDERS = _add("cluster_vip_holders", "", "Hosts that report holding the virtual IP. Absent without a virtual IP.")
+VIP_HOLDERS = _add(
+    "cluster_vip_holders", "", "Hosts that hold or announce the virtual IP. Absent without a virtual IP."
+)
 ADDRESS_HOLDERS = _add("service_address_holders", "address service", "Hosts that report holding a Service address.")
 ADDRESS_PROBLEMS = _add("service_address_problems", "reason", "Problems of Service addresses, as in kfctl doctor.")
 FLEET_CA_EXPIRY = _add("fleet_ca_expiration_timestamp_seconds", "", "Expiry of the fleet CA.")
@@ -83,5 +85,12 @@ PENDING = _add("host_pending_resources", "host", "Reasons why the host has not c
 LAST_SEEN = _add("host_last_seen_timestamp_seconds", "host", "Last report of a disconnected host to this leader.")
 PAUSED = _add("host_paused", "host", "1 while the host is paused, otherwise absent.")
 REBOOT = _add("host_reboot_required", "host", "1 while the host requires a reboot, otherwise absent.")
-VIP_HOLDER = _add("host_vip_holder", "host", "1 if this connected control-plane host holds the virtual IP.")
+VIP_HOLDER = _add(
+    "host_vip_holder", "host", "1 if this connected control-plane host holds or announces the virtual IP."
+)
+BGP_SESSION = _add(
+    "host_bgp_session_up", "host peer", "1 if the BGP session is established. Absent if that is unknown."
+)
+BFD_SESSION = _add("host_bfd_session_up", "host peer", "0 if BFD is down although the BGP session is established.")
+ANNOUNCED = _add("host_bgp_announced_routes", "host", "Routes that the host announces to at least one BGP peer.")
 ERROR = _add("host_error", "host reason", "1 while a connected host has an error that no other metric shows.")

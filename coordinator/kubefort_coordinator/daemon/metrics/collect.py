@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -131,6 +132,8 @@ async def _add_hosts(
 ) -> tuple[dict[str, HostOverview], list[Row]]:
     states = Counter({(role, state): 0 for role in (CONTROL_PLANE, "worker") for state in STATES})
     every, described, rows = [*coordinator.records.hosts()], dict[str, HostOverview](), list[Row]()
+    bgp = cluster.cluster.bgp if cluster else None
+    peers = {str(ipaddress.ip_address(each.address)) for each in bgp.peers} if bgp else ()
     for start in range(0, len(every), BATCH):
         await asyncio.sleep(0)
         found, now = list[Sample](), coordinator.clock()
@@ -142,6 +145,7 @@ async def _add_hosts(
             rows.append(row := row_of(host, now, kubefort.__version__))
             states[record.role, row.state] += 1
             found += hosts.samples(host, row, record, coordinator.sessions.session(name).drift_repairs, _VERSIONS, now)
+            found += hosts.bgp_samples(host, peers)
         page.add(found)
     page.add((catalog.HOSTS, count, labels) for labels, count in states.items())
     return described, rows

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import kubefort
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
@@ -21,7 +21,9 @@ OTHER = "other"
 COMPONENTS = frozenset({*CONTROL_PLANE_COMPONENTS, *BALANCERS, "kubelet", "kube-proxy", "containerd", "docker"})
 MAX_VERSIONS = 16
 _VERSION = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}[0-9A-Za-z.+~-]{0,24}")
-_HAVE_OTHER_METRICS = frozenset({Reason.COMPONENT_UNHEALTHY, Reason.NOT_CONVERGED, Reason.SERVED_CERTIFICATE_EXPIRING})
+_HAVE_OTHER_METRICS = frozenset({
+    Reason.COMPONENT_UNHEALTHY, Reason.NOT_CONVERGED, Reason.SERVED_CERTIFICATE_EXPIRING, Reason.BGP_SESSION_DOWN,
+})  # fmt: skip
 _CHECKS = frozenset({
     Reason.LOCAL_DNS_FAILED, Reason.SERVICE_UNREACHABLE, Reason.PROXY_UNHEALTHY, Reason.RUNTIME_UNHEALTHY,
     Reason.CONTAINERD_CONFIG,
@@ -64,6 +66,18 @@ def samples(
         yield from _reported(host, status)
     if host.connected:
         yield from ((catalog.ERROR, 1, (host.name, reason)) for reason in sorted(_errors(row, record)))
+
+
+def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[Sample]:
+    """Yield the samples of a host's BGP sessions. Only the configured `peers` can be label values."""
+    status = host.status.bgp if host.connected and host.status else None
+    if status is None or status.unknown:
+        return
+    yield catalog.ANNOUNCED, len(status.announced), (host.name,)
+    for peer, each in {each.peer: each for each in status.sessions if each.peer in peers}.items():
+        yield catalog.BGP_SESSION, each.established, (host.name, peer)
+        if each.established and each.bfd:
+            yield catalog.BFD_SESSION, each.bfd != "down", (host.name, peer)
 
 
 def _errors(row: Row, record: HostRecord) -> set[str]:

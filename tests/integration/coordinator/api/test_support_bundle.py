@@ -186,5 +186,5 @@ async def test_host_alone_needs_no_credentials_agent_or_spec(
 
 
 def test_kfctl_accepts_every_file_that_a_host_collects() -> None:
-    assert {*collector.COMMANDS, "plan"} == {*support.FACTS}
+    assert {*collector.COMMANDS, "bgp", "plan"} == {*support.FACTS}
     assert {*collector.CONFIG_FILES} == {*support.CONFIGS}
