@@ -103,6 +103,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/operator-credentials": Operator,
     "files/package-index": tuple[Artifact, ...],
     "vip/config": vip.VipFile,
+    "vip/anycast": vip.AnycastFile,
     "vip/services": vip_services.ServicesFile,
     "vip/services-forwarding": vip_services.Forwarding,
     "vip/services-reply": vip_services.ServicesReply,

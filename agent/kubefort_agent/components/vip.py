@@ -8,17 +8,18 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import InvalidInput
-from kubefort.kubeadm.addresses import host_port, local_api
+from kubefort.kubeadm.addresses import canonical, host_port, local_api
 from kubefort.kubeadm.flags import local_etcd
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model import vip as vipfile
+from kubefort.model.bgp import peers_of
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files
 from kubefort.system.paths import PKI
 
 from kubefort_agent.host import Host
-from kubefort_agent.host.interfaces import interface_of, on_subnet_of
+from kubefort_agent.host.interfaces import interface_of, on_subnet_of, on_subnets_of
 from kubefort_agent.resources import Resource
 from kubefort_agent.resources.file import difference
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
@@ -77,6 +78,21 @@ def vip_file(
         preempt=spec.node.name == spec.vip_holder,
         auth=vip_auth(spec, secrets),
         health=vip_health(spec),
+    )
+
+
+def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
+    """Build vip.json for `vip.mode: bgp`."""
+    addresses = tuple(dict.fromkeys(canonical(each.address) for each in spec.vips))
+    neighbours = (spec.node.address, *addresses, *(peer.address for peer in peers_of(spec.cluster.bgp, spec.node)))
+    return vipfile.AnycastFile(
+        mode="bgp",
+        addresses=addresses,
+        source=canonical(spec.node.address),
+        peers=tuple(canonical(node.address) for node in spec.control_planes() if node.name != spec.node.name),
+        interfaces=tuple(sorted({name for names in on_subnets_of(neighbours, root) for name in names})),
+        health=vip_health(spec),
+        leaving=spec.vip_leaving,
     )
 
 
@@ -146,6 +162,8 @@ class VipConfig(Resource):
         return (RestoreFile(str(vipfile.CONFIG_PATH)), LeaveVipGroup())
 
     def _content(self, host: Host) -> bytes:
+        if self.vip.mode == "bgp":
+            return vipfile.encode(anycast_file(self.spec, host.root))
         secrets = {key.id: host.path(CACHE_DIRECTORY / key.secret).read_bytes().hex() for key in self.spec.vip_keys}
         interface, vrrp = interfaces(self.spec, self.vip, host.root)
         return vipfile.encode(vip_file(self.spec, self.vip, interface, secrets, vrrp))

@@ -32,7 +32,7 @@ async def next_virtual_ip(host: Host, spec: NodeSpec, vip: VirtualIP) -> list[Ch
     """Check on a member of a running cluster that it can serve `vip`, together with the address that it serves now."""
     held = any(each.address == vip.address for each in spec.vips)
     found = await _check(host, msgspec.structs.replace(spec, other_vips=()), vip, held=held, own=held)
-    if held or not spec.vips or any(each.severity == "error" for each in found):
+    if held or not spec.runs_vrrp or any(each.severity == "error" for each in found):
         return found
     old, new = (interfaces(spec, each, host.root)[0] for each in (spec.vips[0], vip))
     message = (
@@ -52,12 +52,22 @@ async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own:
         message = f"virtual IP {address} and host address {spec.node.address} are in different IP families"
         hint = "pass --vip=ADDRESS with an address in the hosts' subnet"
         return [Check("VirtualIP-Address", "error", message, hint)]
+    if vip.mode == "bgp":
+        return inside_subnets(host, vip)
     try:
         interface, vrrp = interfaces(spec, vip, host.root)
         heard = await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface, vrrp, held))
         return [*outside_subnets(host, vip), *heard]
     except KubefortError as error:
         return [Check("VirtualIP-Interface", "error", error.message, error.hint)]
+
+
+def inside_subnets(host: Host, vip: VirtualIP) -> list[Check]:
+    """Report an address for BGP that the host's neighbours would look for with ARP or NDP, instead of at a router."""
+    if not (found := on_subnet_of(vip.address, host.root)):
+        return []
+    message = f"virtual IP {vip.address} is in the subnet of {found[0]}, where no host answers for it with vip.mode bgp"
+    return [Check("VirtualIP-Subnet", "error", message, "set vip.address to an address outside the hosts' subnets")]
 
 
 def outside_subnets(host: Host, vip: VirtualIP) -> list[Check]:

@@ -37,6 +37,7 @@ _SIGNIFICANT = (
     "auth_send_key_id",
     "auth_key_ids",
     "draining",
+    "preference",
     "warnings",
 )
 
@@ -62,7 +63,8 @@ class VipWatch:
         while True:
             spec = self._spec()
             await self.check(spec)
-            await asyncio.sleep(MOVING_INTERVAL_S if spec is not None and spec.vip_holder else INTERVAL_S)
+            moving = spec is not None and (spec.vip_holder or spec.vip_leaving)
+            await asyncio.sleep(MOVING_INTERVAL_S if moving else INTERVAL_S)
 
     async def check(self, spec: NodeSpec | None) -> None:
         """Poll once and report the status and new events."""

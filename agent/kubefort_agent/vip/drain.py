@@ -78,6 +78,14 @@ def delete_table(family: str) -> str:
     return f"table {family} {TABLE} {{ }}\ndelete table {family} {TABLE}\n"
 
 
+def hide_from_arp(interface: str) -> None:
+    """Keep the addresses of the loopback interface out of the ARP packets on `interface`. Raises OSError."""
+    for name, value in (("arp_ignore", 1), ("arp_announce", 2)):
+        path = _SYSCTL / interface / name
+        if int(path.read_text()) < value:
+            path.write_text(f"{value}\n")
+
+
 class Drain:
     """Implements both sides of a drain: serving on the old master, and forwarding on the new master.
 
@@ -162,10 +170,7 @@ class Drain:
         seconds = _OPEN_ENDED_S if open_ended else self._config.drain_s
         try:
             if self._family == "ip":
-                for name, value in (("arp_ignore", 1), ("arp_announce", 2)):
-                    path = _SYSCTL / interface / name
-                    if int(path.read_text()) < value:
-                        path.write_text(f"{value}\n")
+                hide_from_arp(interface)
             for cidr in self._cidrs:
                 host = ipaddress.ip_interface(cidr).ip
                 self._kernel.replace_address(_LOOPBACK, f"{host}/{host.max_prefixlen}", seconds + _GRACE_S)

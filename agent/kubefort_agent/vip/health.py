@@ -71,6 +71,10 @@ class HealthState:
         if self._streak >= (self.settings.rise if self.down else self.settings.fall) or (passed and self.checks == 1):
             self.down, self._streak = not passed, 0
 
+    def assume_up(self, now: float) -> None:
+        """Continue where an earlier process found the server up: only evidence makes it slow or down."""
+        self.down, self._passed_at, self._served_at = False, now, now
+
     def responded(self, now: float) -> None:
         """Note a sign of life during a failed check or after it. The server runs, so it may be waiting for etcd."""
         self._running |= not self.slow(now)
@@ -356,6 +360,11 @@ class Eligibility:
             log(4, self.warning)
             self._state.down = True
         self._status = self._state.status(now)
+
+    def assume_up(self, now: float) -> None:
+        if self._state is not None and self._probe is not None:
+            self._state.assume_up(now)
+            self._status = self._state.status(now)
 
     def step(self, now: float, ready: bool) -> str:
         """Advance the health check. Return a message if `down` or `slow` changed, otherwise an empty string."""

@@ -89,7 +89,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def cleanup(path: Path) -> None:
     """Remove the virtual IP and the connection-draining rules that a killed process left behind, if any."""
-    config = vip.load(path)
+    if isinstance(config := vip.load_any(path), vip.AnycastFile):
+        return  # Its announcement must survive a restart.
     kernel = Kernel()
     link = kernel.link(config.interface)
     if link is not None and remove_all(kernel, link.index, config):

@@ -1,6 +1,6 @@
 """Manage the addresses and routes of kubefort-vip, and watch its interfaces, with pyroute2.
 
-Every address gets a valid lifetime, so the kernel removes it if this process stops renewing it.
+A layer 2 address gets a valid lifetime, so the kernel removes it if this process stops renewing it.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import errno
 import ipaddress
 import os
 import socket
+import struct
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -21,9 +22,11 @@ from pyroute2.netlink import rtnl
 from pyroute2.netlink.rtnl.ifaddrmsg import IFA_F_NODAD
 from pyroute2.netlink.rtnl.ifinfmsg import IFF_RUNNING, IFF_UP
 
+from kubefort_agent import raw_netlink
 from kubefort_agent.vip import bpf_filter
 from kubefort_agent.vip.codec import pack, text
 
+_LOOPBACK, _IFA_ADDRESS, _FOREVER = 1, 1, 0xFFFFFFFF
 _EVENTS_PER_STEP = 4
 """pyroute2 needs 0.2 ms to decode an event, and an advertisement may be due at any time."""
 
@@ -91,6 +94,15 @@ class Kernel:
         absent = (errno.EADDRNOTAVAIL, errno.ENODEV)
         return _request(lambda: self._requests.addr("del", **_address(index, cidr)), absent) is not None
 
+    def add_to_loopback(self, address: str) -> None:
+        """Add an address without a lifetime to the loopback interface. It is no source for outgoing connections."""
+        unused = {"preferred_lft": 0, "flags": IFA_F_NODAD} if ":" in address else {"scope": rtnl.rt_scope["host"]}
+        options = {**_address(_LOOPBACK, address), "valid_lft": _FOREVER, "preferred_lft": _FOREVER, **unused}
+        _request(lambda: self._requests.addr("replace", **options))
+
+    def remove_from_loopback(self, address: str) -> None:
+        self.delete_address(_LOOPBACK, address)
+
     def is_local(self, address: bytes) -> bool:
         """Return whether the kernel delivers packets for this packed address locally."""
         reply = _request(lambda: _get("route", dst=text(address)), (errno.ENETUNREACH, errno.EHOSTUNREACH))
@@ -144,6 +156,19 @@ def renewal_requests(index: int, cidrs: Iterable[str], lifetime_s: int) -> list[
             requests.append(bytes(batch.batch))
             batch.reset()
     return requests
+
+
+def on_loopback(address: str) -> bool:
+    """Return whether the loopback interface has the address. This runs often, and pyroute2 would need 3 ms."""
+    query = struct.pack("=B3xI", socket.AF_INET6 if ":" in address else socket.AF_INET, _LOOPBACK)
+    request = raw_netlink.message(rtnl.RTM_GETADDR, raw_netlink.DUMP, query)
+    try:
+        found = [
+            raw_netlink.attributes(each[8:]) for each in raw_netlink.query(raw_netlink.ROUTE, request, filtered=True)
+        ]
+    except OSError as error:
+        raise rejected(error.errno or errno.EIO) from error
+    return any(each.get(_IFA_ADDRESS) == pack(address) for each in found)
 
 
 def rejected(code: int) -> Unavailable:

@@ -7,9 +7,10 @@ import signal
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, describe
-from kubefort.model import vip_services
+from kubefort.model import vip, vip_services
 
 from kubefort_agent.vip import realtime
+from kubefort_agent.vip.anycast import Anycast
 from kubefort_agent.vip.loop import Loop
 from kubefort_agent.vip.realtime import file_stamp, log, monotonic
 from kubefort_agent.vip.services.loop import Services
@@ -25,7 +26,7 @@ class Process:
         self._api_path, self._services_path, self._directories = api_path, services_path, (run_dir, state_dir)
         self._signals = realtime.Signals()
         # An invalid vip.json is an error unless Service addresses give the process another reason to run.
-        self._api = None if services_path.exists() else Loop(api_path, run_dir, state_dir)
+        self._api = None if services_path.exists() else self._open_api()
         self._services: Services | None = None
         self._invalid: dict[Path, tuple[int, int]] = {}
         self._denied: list[str] = []
@@ -35,7 +36,7 @@ class Process:
     def run(self) -> None:
         """Run until SIGTERM or SIGINT. All addresses are handed over or given up before this returns.
 
-        SIGINT means a restart (see kubefort-vip.service), so Service addresses of BGP pools remain announced.
+        SIGINT means a restart (see kubefort-vip.service), so addresses remain announced over BGP.
         """
         self._denied = realtime.enter()
         for warning in self._denied:
@@ -59,6 +60,11 @@ class Process:
             for part in (self._api, self._services):
                 if part is not None:
                     part.close()
+
+    def _open_api(self) -> Loop | Anycast:
+        if isinstance(config := vip.load_any(self._api_path), vip.AnycastFile):
+            return Anycast(self._api_path, config, self._directories[0])
+        return Loop(self._api_path, *self._directories)
 
     def _run_once(self, wake_at: float | None) -> float:
         reads, writes, times = self._api.waits() if self._api is not None else ([], [], [])
@@ -104,7 +110,9 @@ class Process:
         if (signal.SIGTERM in numbers or signal.SIGINT in numbers) and not self._stopping:
             self._stopping = True
             realtime.notify("STOPPING=1")
-            if self._api is not None:
+            if isinstance(self._api, Anycast):
+                self._api.stop(now, restart=signal.SIGTERM not in numbers)
+            elif self._api is not None:
                 self._api.stop(now)
             if self._services is not None:
                 self._services.stop(now, restart=signal.SIGTERM not in numbers)
@@ -116,7 +124,7 @@ class Process:
                 continue
             try:
                 if path == self._api_path:
-                    self._api = Loop(path, *self._directories)
+                    self._api = self._open_api()
                     self._api.start(self._denied)
                 elif monotonic() >= self._services_at and (config := vip_services.load(path)) is not None:
                     self._services = Services(path, config, *self._directories)
@@ -127,5 +135,5 @@ class Process:
                 if path == self._api_path:
                     raise
                 self._on_services_failure(error)
-        if self._api is not None and self._services is not None:
+        if isinstance(self._api, Loop) and self._services is not None:
             self._api.ignore(self._services.config.vrid)

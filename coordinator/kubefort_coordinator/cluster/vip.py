@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kubefort.kubeadm.addresses import canonical
 from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
@@ -32,11 +33,13 @@ def holders(coordinator: Coordinator) -> list[str]:
 
 
 def not_serving(coordinator: Coordinator) -> str:
-    """Return what to wait for until every kubefort-vip uses the recorded virtual IPs and one host holds them, or ""."""
-    vips, held = coordinator.records.require_cluster().vips, []
-    if not vips:
+    """Return what to wait for until every kubefort-vip uses the recorded virtual IPs and they are served, or ""."""
+    record, held = coordinator.records.require_cluster(), []
+    if not (vips := record.vips):
         return ""
     wanted = {each.address for each in vips}, {each.vrid for each in vips}, vips[0].vrid, vips[0].interval_ms
+    if record.announces_vip:
+        wanted = {canonical(each.address) for each in vips}, {0}, 0, 0
     reason = ""
     for host in coordinator.hosts.control_planes("node"):
         if (status := reported(coordinator, host.name)) is None:
@@ -46,7 +49,20 @@ def not_serving(coordinator: Coordinator) -> str:
             return f"kubefort-vip on {host.name} to load its new configuration"
         held += [host.name] if status.holder else []
         reason = f"{host.name}: {status.reason}"
+    if record.announces_vip:
+        blockers = [not_announcing(coordinator, host.name) for host in coordinator.hosts.control_planes("node")]
+        return f"a host to announce the virtual IP ({blockers[0]})" if blockers and all(blockers) else ""
     return "" if len(held) == 1 else f"one host to hold the virtual IP ({' and '.join(held) or reason})"
+
+
+def not_announcing(coordinator: Coordinator, name: str) -> str:
+    """Return why the routers cannot be relied on to send the connections for the virtual IP to a host, or ""."""
+    status, report = reported(coordinator, name), coordinator.sessions.session(name).status
+    if status is None or report is None:
+        return f"kubefort-vip on {name} does not respond"
+    if status.preference != "normal" or not status.health.healthy:
+        return f"{name}: {status.health.reason if status.preference == 'normal' else status.reason}"
+    return "" if report.bgp is not None and report.bgp.established else f"{name} has no established BGP session"
 
 
 def blocker(coordinator: Coordinator, name: str) -> str:

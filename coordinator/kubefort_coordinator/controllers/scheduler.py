@@ -40,7 +40,7 @@ def rotation_due(coordinator: Coordinator) -> bool:
     One operation rotates the keys of the virtual IP and of the Service addresses, so it always needs those hosts.
     """
     record, services = coordinator.records.cluster(), keys.rotation_due(coordinator, ROTATE_AFTER_S)
-    if record is None or record.cluster.vip is None or not record.bootstrapped:
+    if record is None or record.cluster.vip is None or record.announces_vip or not record.bootstrapped:
         return services
     if not services and record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
         return False

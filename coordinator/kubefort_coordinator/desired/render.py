@@ -269,6 +269,7 @@ def render(
         self_upgrade=host.self_upgrade,
         containerd=host.containerd,
         reboot=host.reboot.request,
+        vip_leaving=record.announces_vip and record.drained_api_server == host.name,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
 

@@ -41,7 +41,10 @@ def downtime_warning(coordinator: Coordinator) -> list[str]:
 
 @dataclass(frozen=True)
 class HandOverVirtualIP(Phase):
-    """Move the virtual IP to another eligible host and keep it there. Does nothing if there is no other host."""
+    """Move the virtual IP to another eligible host and keep it there. Does nothing if there is no other host.
+
+    With BGP, make the host withdraw the address, once another one announces it.
+    """
 
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     name: ClassVar[str] = "hand-over-vip"
@@ -55,6 +58,8 @@ class HandOverVirtualIP(Phase):
         others = [each.name for each in vip.candidates(coordinator) if each.name != self.host]
         if not others or self.done(self.host):
             return DONE
+        if coordinator.records.require_cluster().announces_vip:
+            return self._withdraw(coordinator, others)
         held, chosen = vip.holders(coordinator), coordinator.records.require_cluster().vip_holder
         blockers = {name: vip.blocker(coordinator, name) for name in others}
         eligible = [name for name in others if not blockers[name]]
@@ -63,6 +68,19 @@ class HandOverVirtualIP(Phase):
             return Wait(f"another host to be eligible for the virtual IP ({next(iter(blockers.values()))})", 1.0)
         coordinator.publisher.update_cluster(vip_holder=target)
         return DONE if held == [target] else Wait(f"{target} to take over the virtual IP from {self.host}", 0.5)
+
+    def _withdraw(self, coordinator: Coordinator, others: list[str]) -> Outcome:
+        if coordinator.records.require_cluster().drained_api_server != self.host:
+            coordinator.publisher.update_cluster(drained_api_server="")  # the previous host may be the only other one
+            blockers = [vip.not_announcing(coordinator, name) for name in others]
+            if all(blockers):
+                return Wait(f"another host to announce the virtual IP ({blockers[0]})", 1.0)
+            coordinator.publisher.update_cluster(drained_api_server=self.host)
+        status = vip.reported(coordinator, self.host)
+        if status is None or coordinator.hosts.is_paused(self.host):
+            return DONE  # It cannot be asked. Its health check withdraws the address.
+        withdrawn = status.preference in ("", "leaving") and not status.draining
+        return DONE if withdrawn else Wait(f"{self.host} to withdraw the virtual IP", 0.5)
 
 
 @dataclass(frozen=True)

@@ -205,6 +205,7 @@ class NodeSpec(Document, frozen=True):
         other_service_keys: Keys that are also accepted, during a rotation.
         other_vips: The virtual IPs that are served besides `cluster.vip` while it changes: first the new one, and then
             the old one. One VRRP group holds all their addresses, and accepts all their VRIDs.
+        vip_leaving: With `vip.mode: bgp`, this host must withdraw the virtual IP, because its API server will stop.
     """
 
     generation: int
@@ -242,6 +243,7 @@ class NodeSpec(Document, frozen=True):
     service_key: VipKey | None = None
     other_service_keys: tuple[VipKey, ...] = ()
     other_vips: tuple[VirtualIP, ...] = ()
+    vip_leaving: bool = False
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""
@@ -268,6 +270,11 @@ class NodeSpec(Document, frozen=True):
     def vips(self) -> tuple[VirtualIP, ...]:
         """Return the virtual IPs that this host can hold. The first has the VRRP settings in use."""
         return tuple(filter(None, (self.cluster.vip, *self.other_vips))) if self.is_control_plane else ()
+
+    @property
+    def runs_vrrp(self) -> bool:
+        """Return whether this host takes part in an election for the virtual IP."""
+        return any(each.mode == "layer2" for each in self.vips)
 
     @property
     def serves_api(self) -> bool:

@@ -215,6 +215,37 @@ class VipFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
         return (self.vrid, *self.other_vrids)
 
 
+class AnycastFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The content of /etc/kubefort/vip.json with `vip.mode: bgp`.
+
+    Attributes:
+        addresses: The addresses to announce, without a prefix length. Clients use the first.
+        source: This host's own address. `peers` are those of the other control-plane hosts.
+        interfaces: The interfaces that must not answer ARP for the addresses.
+        leaving: Withdraw gracefully, unless no other host answers at the address.
+    """
+
+    mode: Literal["bgp"]
+    addresses: tuple[str, ...]
+    source: str
+    health: VipHealth
+    peers: tuple[str, ...] = ()
+    interfaces: tuple[str, ...] = ()
+    leaving: bool = False
+
+    def __post_init__(self) -> None:
+        _require(1 <= len(self.addresses) <= 20, "addresses needs 1 to 20 entries")
+        every = (*self.addresses, self.source, *self.peers)
+        _require(all(str(ipaddress.ip_address(each)) == each and "%" not in each for each in every), "invalid address")
+        _require(len({":" in each for each in every}) == 1, "addresses, source and peers must not mix IPv4 and IPv6")
+        for name in self.interfaces:
+            _require(0 < len(name) <= 15 and "/" not in name, f"invalid interface name {name!r}")
+
+
+class _Mode(msgspec.Struct):
+    mode: str = ""
+
+
 class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A router in the same VRRP group, as of its last advertisement `ago_s` seconds ago."""
 
@@ -328,6 +359,8 @@ class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         take: Take over now, even with a lower priority.
         release: Release the address and do not take it back for `hold_s` seconds.
         leave: Release the address and leave the group, after the configuration file was removed.
+
+    With BGP, "move" only lowers the preference for `hold_s` seconds, and "take" and "release" fail.
     """
 
     command: Literal["status", "move", "take", "release", "leave"]
@@ -374,15 +407,27 @@ def decode(content: bytes, name: str = "vip.json") -> VipFile:
         raise InvalidInput(f"{name} is not a valid virtual IP file: {error}") from error
 
 
-def encode(document: VipFile) -> bytes:
+def encode(document: VipFile | AnycastFile) -> bytes:
     """Encode the file deterministically."""
     return msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n"
 
 
 def load(path: Path) -> VipFile:
-    """Read and validate the file. Raises InvalidInput if it is invalid or unreadable."""
+    """Read and validate the file of a layer 2 address. Raises InvalidInput if it is invalid or unreadable."""
+    if isinstance(found := load_any(path), AnycastFile):
+        raise InvalidInput(f"{path} is for an address that is announced over BGP, not for VRRP")
+    return found
+
+
+def load_any(path: Path) -> VipFile | AnycastFile:
+    """Read and validate the file of either mode. Raises InvalidInput if it is invalid or unreadable."""
     try:
         content = path.read_bytes()
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from error
+    try:
+        if msgspec.json.decode(content, type=_Mode).mode:
+            return msgspec.json.decode(content, type=AnycastFile)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidInput(f"{path} is not a valid virtual IP file: {error}") from error
     return decode(content, str(path))

@@ -23,6 +23,7 @@ TABLE = "kubefort_services"
 _TIMEOUT_S = 2.0
 _KILL_WAIT_S = 0.05
 _RETRY_S = 10.0
+_CONSEQUENCE = "unused ports are not refused, and connections break when an address moves here"
 
 
 def ruleset(
@@ -102,8 +103,8 @@ class Rules:
     and `warning` says that this breaks connections.
     """
 
-    def __init__(self, run_dir: Path) -> None:
-        self._path = run_dir / "services.nft"
+    def __init__(self, run_dir: Path, name: str = "services.nft", consequence: str = _CONSEQUENCE) -> None:
+        self._path, self._consequence = run_dir / name, consequence
         self._nft = next((path for path in NFT if os.access(path, os.X_OK)), "")
         self._child = self._descriptor = -1
         self._deadline, self._timeout = 0.0, _TIMEOUT_S
@@ -136,8 +137,12 @@ class Rules:
 
     def remove(self, announced: Collection[str] = ()) -> None:
         """Delete the rules, except those for addresses that remain announced, and wait for that."""
+        self.run(ruleset((), {}, announced))
+
+    def run(self, script: str) -> None:
+        """Run a script, and wait for it."""
         self.wait()
-        self.want(ruleset((), {}, announced), {})
+        self.want(script, {})
         self.step(0.0)
         self.wait()
 
@@ -180,7 +185,7 @@ class Rules:
         return self._child > 0
 
     def _warn(self, cause: str) -> None:
-        warning = cause and f"{cause}: unused ports are not refused, and connections break when an address moves here"
+        warning = cause and f"{cause}: {self._consequence}"
         if warning and warning != self.warning:
             log(4, warning)
         self.warning = warning

@@ -165,6 +165,8 @@ class WaitForVirtualIP(Phase):
         return "Wait for a host to hold the virtual IP"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.records.require_cluster().announces_vip:
+            return DONE if vip.holders(coordinator) else Wait("a host to announce the virtual IP", 1.0)
         return DONE if len(vip.holders(coordinator)) == 1 else Wait("one host to hold the virtual IP", 1.0)
 
 

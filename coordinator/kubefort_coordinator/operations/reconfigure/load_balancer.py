@@ -111,6 +111,12 @@ def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
         )
     if arguments.changes_vip and cluster.vip != arguments.previous_vip:
         raise Refused("the virtual IP has changed since the plan was made", "re-run the command")
+    served = coordinator.records.require_cluster().vips
+    if arguments.changes_vip and arguments.vip and served and served[0].mode != arguments.vip.mode:
+        raise Refused(
+            f"cannot change vip.mode from {served[0].mode} to {arguments.vip.mode} in one step",
+            'apply `vip: null` with `endpoint: ""` first, and then the new `vip`; the API stays available',
+        )
     rollout.check(arguments, coordinator)
     if arguments.to == "external" != arguments.previous and not arguments.endpoint:
         raise InvalidInput("an external load balancer requires an endpoint", "pass --endpoint HOST:PORT")

@@ -47,6 +47,11 @@ def phases(arguments: VipMoveArguments, _: Coordinator) -> tuple[Phase, ...]:
 def check(arguments: VipMoveArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the cluster has no virtual IP or the target host is not eligible."""
     require_virtual_ip(coordinator)
+    if coordinator.records.require_cluster().announces_vip:
+        raise Refused(
+            "cannot move the virtual IP: with vip.mode bgp, every healthy control-plane host announces it",
+            "run `kfctl vip status` to list them; a host withdraws the address by itself before a restart or reboot",
+        )
     if not arguments.host:
         if not vip.successor(coordinator):
             raise Refused("no other host is eligible for the virtual IP", "run `kfctl vip status` to see why")

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar
 
+from kubefort.errors import Refused
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
@@ -180,9 +181,10 @@ def _applied(coordinator: Coordinator) -> Outcome:
 
 
 def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    cluster = coordinator.records.require_cluster().cluster
+    record = coordinator.records.require_cluster()
+    cluster = record.cluster
     return (
-        *((AcceptNewKey(), SendNewKey(), DropOldKeys()) if cluster.vip else ()),
+        *((AcceptNewKey(), SendNewKey(), DropOldKeys()) if cluster.vip and not record.announces_vip else ()),
         *((AcceptServiceKey(), SendServiceKey(), DropServiceKey()) if cluster.service_load_balancer else ()),
     )
 
@@ -192,6 +194,11 @@ def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
     require_current_keys(coordinator)
     if coordinator.records.require_bootstrapped_cluster().cluster.service_load_balancer is None:
         require_virtual_ip(coordinator)
+        if coordinator.records.require_cluster().announces_vip:
+            raise Refused(
+                "the cluster uses no VRRP key, because vip.mode is bgp",
+                "to change a BGP password, edit its `passwordFile` and run `kfctl apply -f cluster.yaml`",
+            )
 
 
 OPERATION_TYPE = OperationType(

@@ -258,6 +258,11 @@ class ClusterRecord(Document, frozen=True):
         """Return the virtual IPs that the control-plane hosts serve."""
         return tuple(filter(None, (self.cluster.vip, *self.other_vips)))
 
+    @property
+    def announces_vip(self) -> bool:
+        """Return whether the hosts announce the virtual IPs over BGP. They all have the same mode."""
+        return any(each.mode == "bgp" for each in self.vips)
+
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """Return the labels and taints that a host's node gets when it joins."""
         entry = self.entry(name)

@@ -1,0 +1,232 @@
+"""Test `vip.mode: bgp` with kubefort-vip, BIRD and an FRR router in network namespaces."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from kubefort.model import vip
+from kubefort.model.bgp import Bgp
+from kubefort.system import files
+from kubefort_agent.vip.strays import TABLE
+
+from tests.support.bgp.fabric import Fabric, Speaker
+from tests.support.netns.hosts import wait_for
+from tests.support.netns.switch import inside
+
+pytestmark = pytest.mark.alone
+
+ADDRESS, ADDRESS6 = "192.0.2.10", "2001:db8::10"
+SERVER = """
+import signal, socket, sys, threading
+READY = b"HTTP/1.1 200 OK\\r\\nContent-Length: 0\\r\\n\\r\\n"
+STOPPING = b"HTTP/1.1 500 \\r\\nContent-Length: 11\\r\\n\\r\\n[-]shutdown"
+answers = [READY]
+signal.signal(signal.SIGUSR1, lambda *_: answers.append(STOPPING))
+def serve(connection):
+    with connection:
+        while request := connection.recv(999):
+            connection.sendall(sys.argv[1].encode() if request == b"?" else answers[-1])
+listener = socket.create_server(("", 6443), family=socket.AF_INET6, dualstack_ipv6=True)
+while True:
+    threading.Thread(target=serve, args=(listener.accept()[0],)).start()
+"""
+
+
+class Site:
+    """Hosts behind one router, whose servers answer "?" with the host's number, and a client."""
+
+    def __init__(self, fabric: Fabric, stack: contextlib.ExitStack) -> None:
+        self.fabric, self.stack, self.router = fabric, stack, fabric.router(bfd=False)
+        self.router.inside("sysctl", "-qw", "net.ipv4.conf.all.send_redirects=0", "net.ipv4.conf.br0.send_redirects=0")
+        self.client, self.address, self.hosts = fabric.host(self.router), ADDRESS, list[Speaker]()
+        self.client.inside("sysctl", "-qw", "net.ipv6.conf.eth0.accept_redirects=0")
+
+    def start(self, count: int, address: str = ADDRESS) -> list[Speaker]:
+        self.address, self.hosts = address, [self.fabric.host(self.router) for _ in range(count)]
+        for host in self.hosts:
+            host.bird(Bgp(65010, (self.router.peer(ipv6=":" in address),)))
+            self.serve(host)
+            self.write(host)
+            host.run_dir.mkdir()
+            host.start()
+        self.wait_used(*self.hosts)
+        return self.hosts
+
+    def serve(self, host: Speaker) -> None:
+        process = host.process
+        host.server, host.process = host.spawn(sys.executable, "-c", SERVER, str(host.number)), process
+
+    def write(self, host: Speaker, **fields: Any) -> None:
+        own = {each: each.address6 if ":" in self.address else each.address for each in self.hosts}
+        url = "http://127.0.0.1:6443/readyz"
+        health = vip.VipHealth(url=url, interval_ms=100, timeout_ms=500, move_after_s=1.5, reset_after_s=3)
+        source = own.pop(host)
+        fields = {"addresses": (self.address,), "peers": tuple(own.values()), "interfaces": ("eth0",), **fields}
+        files.write(host.config, vip.encode(vip.AnycastFile(mode="bgp", source=source, health=health, **fields)), 0o600)
+
+    def wait_used(self, *hosts: Speaker) -> None:
+        self.router.wait_next_hops(f"{self.address}/{128 if ':' in self.address else 32}", *hosts)
+
+    def has_address(self, host: Speaker) -> bool:
+        return f"{self.address}/" in host.inside("ip", "address", "show", "dev", "lo")
+
+    def connect(self, source: Speaker | None = None) -> socket.socket:
+        return self.stack.enter_context(self.open(source))
+
+    def open(self, source: Speaker | None = None) -> socket.socket:
+        return inside((source or self.client).namespace, lambda: socket.create_connection((self.address, 6443), 10))
+
+
+def ask(connection: socket.socket) -> int:
+    connection.sendall(b"?")
+    return int(connection.recv(99))
+
+
+def send(host: Speaker, number: int) -> None:
+    assert host.server is not None
+    host.server.send_signal(number)
+
+
+def wait_preference(host: Speaker, preference: str) -> None:
+    wait_for(lambda: host.status()["preference"] == preference, f"preference {preference!r}: {host.logs()}")
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with Fabric() as fabric, contextlib.ExitStack() as stack:
+        yield Site(fabric, stack)
+
+
+@pytest.mark.parametrize("address", [ADDRESS, pytest.param(ADDRESS6, marks=pytest.mark.slow)])
+def test_the_announcement_follows_the_server_and_outlasts_the_process(site: Site, address: str) -> None:
+    one, two = site.start(2, address)
+    assert {ask(site.connect()) for _ in range(40)} == {one.number, two.number}
+    own = site.connect(one)
+    assert (ask(own), one.status()["holder"], one.status()["warnings"]) == (one.number, True, two.status()["warnings"])
+
+    for number in (signal.SIGKILL, signal.SIGINT):  # a crash, and the unit's signal for a restart
+        assert one.process is not None
+        one.kill(number)
+        one.process.wait(20)
+        one.inside(*one.command, "cleanup", "--config", str(one.config), "--services", str(one.services))
+        one.start()
+        wait_for(lambda: one.status()["health"]["checks"] > 2, "health checks")
+        assert (one.status()["preference"], one.status()["transitions"], ask(own)) == ("normal", 0, one.number)
+
+    send(one, signal.SIGKILL)
+    site.wait_used(two)
+    wait_for(lambda: not site.has_address(one), "the address to leave lo")
+    assert ask(site.connect(one)) == two.number
+    site.serve(one)
+    site.wait_used(one, two)
+
+
+@pytest.mark.slow
+def test_a_slow_server_is_only_less_preferred_so_all_slow_servers_stay_announced(site: Site) -> None:
+    one, two = site.start(2)
+    send(one, signal.SIGSTOP)
+    site.wait_used(two)
+    assert (one.status()["preference"], site.has_address(one)) == ("reduced", True)
+    send(two, signal.SIGSTOP)
+    wait_preference(two, "reduced")
+    site.wait_used(one, two)
+    send(one, signal.SIGCONT)
+    site.wait_used(one)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("address", [ADDRESS, ADDRESS6])
+def test_no_request_fails_while_each_host_leaves_and_returns(site: Site, address: str) -> None:
+    hosts, finished = site.start(3, address), list[bool]()
+
+    def requests() -> set[int]:
+        """Keep each connection open for long enough that every change of the routes hits some."""
+        answered = set()
+        for _ in range(2000):
+            with site.open() as connection:
+                time.sleep(0.1)
+                answered.add(ask(connection))
+            if finished:
+                break
+        return answered
+
+    with ThreadPoolExecutor(8) as pool:
+        clients = [pool.submit(requests) for _ in range(8)]
+        try:
+            for host in hosts:
+                site.write(host, leaving=True)
+                wait_preference(host, "")
+                assert not site.has_address(host)
+                send(host, signal.SIGKILL)
+                site.serve(host)
+                site.write(host)
+                site.wait_used(*hosts)
+                time.sleep(1)  # for requests to reach it
+        finally:
+            finished.append(True)
+        assert {number for each in clients for number in each.result()} == {host.number for host in hosts}
+
+
+@pytest.mark.slow
+def test_the_connections_of_a_dead_host_are_reset_by_the_others(site: Site) -> None:
+    one, two = site.start(2)
+    connection = next(each for each in (site.connect() for _ in range(40)) if ask(each) == one.number)
+    one.signal_daemon(signal.SIGTERM)
+    site.wait_used(two)
+    one.drop_outgoing(enabled=True)
+    with pytest.raises(ConnectionResetError):
+        ask(connection)
+
+
+@pytest.mark.slow
+def test_a_host_that_withdrew_on_request_returns_if_no_other_host_answers(site: Site) -> None:
+    one, two = site.start(2)
+    site.write(one, leaving=True)
+    wait_preference(one, "")
+    time.sleep(4)  # longer than it waits for an answer
+    assert one.status()["preference"] == ""
+    send(two, signal.SIGKILL)
+    site.wait_used(one)
+    assert (one.status()["preference"], ask(site.connect())) == ("leaving", one.number)
+
+
+@pytest.mark.slow
+def test_the_agents_move_leaves_the_last_host_announced_and_a_stop_removes_everything(site: Site) -> None:
+    (one,) = site.start(1)
+    site.write(one, peers=("10.99.1.99",))
+    wait_for(lambda: TABLE in one.inside("nft", "list", "tables"), "the rules")
+    assert one.ask("move")["status"]["preference"] == "leaving"
+    assert ask(site.connect()) == one.number
+    assert not one.ask("take")["ok"]
+    one.kill(signal.SIGTERM)
+    site.wait_used()
+    assert (site.has_address(one), one.inside("nft", "list", "tables")) == (False, "")
+
+
+@pytest.mark.slow
+def test_a_server_that_shuts_down_is_withdrawn_before_it_loses_the_address(site: Site) -> None:
+    one, two = site.start(2)
+    own = site.connect(one)
+    send(one, signal.SIGUSR1)
+    site.wait_used(two)
+    wait_for(lambda: not site.has_address(one), "the address to leave lo")
+    with pytest.raises(ConnectionError):
+        ask(own)
+
+
+@pytest.mark.slow
+def test_the_host_repairs_the_address_and_its_route_and_answers_no_arp(site: Site) -> None:
+    (one,) = site.start(1)
+    one.ip(f"address delete {ADDRESS}/32 dev lo", "route flush table 17900")
+    wait_for(lambda: site.has_address(one) and one.inside("ip", "route", "show", "table", "17900"), "the repair")
+    site.client.ip(f"route add {ADDRESS}/32 dev eth0")
+    with pytest.raises(OSError, match="Errno 113"):  # EHOSTUNREACH: nobody answered
+        site.connect()
