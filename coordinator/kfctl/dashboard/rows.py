@@ -108,7 +108,7 @@ def addresses(overview: Overview) -> list[Data]:
         }
 
     rows = [
-        {**row(s.address, s.service, s.holders, s.candidates, s.draining), "bgp": s.bgp}
+        row(s.address, s.service, s.holders, s.candidates, s.draining) | _mode(bgp=s.bgp)
         for s in overview.service_addresses
     ]
     if overview.cluster is None or overview.cluster.vip is None:
@@ -116,7 +116,11 @@ def addresses(overview: Overview) -> list[Data]:
     members = [each.name for each in vip.members(overview)]
     api = row(overview.cluster.vip.address, "Kubernetes API", vip.holders(overview), members, ())
     uncertain = not all(each.known for each in vip.members(overview))
-    return [{**api, "uncertain": uncertain, "bgp": overview.cluster.vip.mode == "bgp"}, *rows]
+    return [{**api, "uncertain": uncertain, **_mode(bgp=overview.cluster.vip.mode == "bgp")}, *rows]
+
+
+def _mode(*, bgp: bool) -> Data:
+    return {"bgp": True, "backups": []} if bgp else {}
 
 
 def certificates(hosts: Iterable[HostOverview], overview: Overview | None = None) -> list[Data]:

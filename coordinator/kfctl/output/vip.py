@@ -187,7 +187,7 @@ def _notes(member: Member) -> Iterator[str]:
 
 
 def _backups(entry: ServiceAddressOverview) -> tuple[str, ...]:
-    return tuple(name for name in entry.candidates if name not in entry.holders)
+    return () if entry.bgp else tuple(name for name in entry.candidates if name not in entry.holders)
 
 
 def _service_entries(overview: Overview) -> list[dict[str, object]]:
@@ -196,6 +196,8 @@ def _service_entries(overview: Overview) -> list[dict[str, object]]:
         {
             "address": each.address,
             "service": each.service,
+            "pool": each.pool,
+            "mode": "bgp" if each.bgp else "layer2",
             "holder": each.holders[0] if len(each.holders) == 1 else "",
             "holders": each.holders,
             "backups": _backups(each),
@@ -222,11 +224,13 @@ def _service_addresses(overview: Overview) -> str:
             ",".join(_backups(each)) or "-",
             "Local" if each.local else "Cluster",
             ",".join(each.draining) or "-",
+            *([f"{each.pool} ({'bgp' if each.bgp else 'layer2'})"] if pool.pools else []),
         )
         for each in overview.service_addresses
     ]
     if rows:
-        parts.append(columns([("ADDRESS", "SERVICE", "HOLDER", "BACKUPS", "POLICY", "DRAINING"), *rows]))
+        heading = ("ADDRESS", "SERVICE", "HOLDER", "BACKUPS", "POLICY", "DRAINING", *(["POOL"] if pool.pools else []))
+        parts.append(columns([heading, *rows]))
     notes = [f"  {each.message}" for each in overview.service_problems]
     for host in overview.hosts:
         if host.connected and host.status is not None and (status := host.status.service_addresses) is not None:

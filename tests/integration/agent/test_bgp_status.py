@@ -13,10 +13,11 @@ import pytest
 from kubefort.model import host_files
 from kubefort.model.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
 from kubefort.model.status import BgpFailure, BgpSession, BgpStatus
-from kubefort_agent.host import Host, bird, silent_peer
+from kubefort_agent.host import Host, silent_peer
 from kubefort_agent.reconcile import bgpwatch
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.service import support
 
 from tests.support.bgp.fabric import Fabric, Router, Speaker
 from tests.support.netns.hosts import wait_for
@@ -31,7 +32,7 @@ class Agent(Report):
 
     def __init__(self, host: Speaker, root: Path, peers: tuple[BgpPeer, ...]) -> None:
         super().__init__("host", root)
-        self.host, self.history, self.polls = host, list[BgpStatus](), 0
+        self.host, self.root, self.history, self.polls = host, root, list[BgpStatus](), 0
         self._peers, self._files, self._stop = peers, Host(root), threading.Event()
         socket, secret = self._files.path(CONTROL_SOCKET), self._files.path(CACHE_DIRECTORY)
         for directory in (socket.parent, secret):
@@ -112,7 +113,8 @@ def test_sessions_and_announcements_of_both_families_are_reported_once(rack: Rac
     polls = agent.polls
     wait_for(lambda: agent.polls > polls + 5, "more polls")
     assert agent.history[-1] is status
-    assert PASSWORD not in asyncio.run(bird.ask(agent.host.socket, "show protocols all"))  # for the support bundle
+    bundled = "\n".join(asyncio.run(support._Host(agent.root, 0.0, 0).bgp())[0])
+    assert (rack.router.address in bundled, PASSWORD in bundled) == (True, False)
 
     agent.host.announce(API, Preference.LEAVING)
     agent.host.announce(SERVICE, None)

@@ -12,7 +12,8 @@ from kubefort.diagnosis.cluster import findings
 from kubefort.model import fleet
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.health import Reason
-from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.overview import HostOverview, Overview, ServiceAddressOverview
+from kubefort.model.service_addresses import AddressPool, ServiceLoadBalancer
 from kubefort.model.status import BgpFailure, BgpSession, BgpStatus
 from kubefort_coordinator.daemon.metrics.hosts import bgp_samples
 from msgspec.structs import replace
@@ -105,3 +106,11 @@ def test_only_configured_peers_become_labels() -> None:
         ("kubefort_host_bfd_session_up", 1, ("w1", UP.peer)),
         ("kubefort_host_bgp_session_up", 0, ("w1", DOWN.peer)),
     ]
+
+
+def test_vip_status_names_the_pool_and_has_no_backups_for_an_announced_address() -> None:
+    pools = ServiceLoadBalancer(pools=(AddressPool("public", ("198.51.100.0/28",), "bgp"),))
+    entry = ServiceAddressOverview("198.51.100.1", "a/b", ("w1", "w2"), ("w1", "w2", "w3"), pool="public", bgp=True)
+    seen = overview(cluster=Cluster("v1.36.2", service_load_balancer=pools), service_addresses=(entry,))
+    assert " ".join(vip.page(seen).split()).endswith("198.51.100.1 a/b w1,w2 - Cluster - public (bgp)")
+    assert [(each["bgp"], each["backups"]) for each in rows.addresses(seen)] == [(True, [])]

@@ -59,7 +59,9 @@ class Report:
 
 def _exported(coordinator: Coordinator, name: str) -> frozenset[str] | None:
     status = coordinator.sessions.session(name).status
-    return frozenset(each.partition("/")[0] for each in status.bgp.announced) if status and status.bgp else None
+    if status is None or status.bgp is None or (status.bgp.unknown and not status.bgp.sessions):
+        return None
+    return frozenset(each.partition("/")[0] for each in status.bgp.announced)
 
 
 class Reports:

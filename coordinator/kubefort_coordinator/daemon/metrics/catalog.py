@@ -57,10 +57,9 @@ PHASES = _add("operation_phases", "kind status", "Phases of the running operatio
 PROGRESS = _add(
     "operation_progress_timestamp_seconds", "kind", "When the slowest running operation last started or ended a phase."
 )
-VIP_HOLDERS = _add(
-    "cluster_vip_holders", "", "Hosts that hold or announce the virtual IP. Absent without a virtual IP."
-)
-ADDRESS_HOLDERS = _add("service_address_holders", "address service", "Hosts that report holding a Service address.")
+VIP_HOLDERS = _add("cluster_vip_holders", "", "Hosts that report holding a layer 2 virtual IP. Absent without one.")
+VIP_ANNOUNCERS = _add("cluster_vip_announcers", "", "Hosts that announce a BGP virtual IP. Absent without one.")
+ADDRESS_HOLDERS = _add("service_address_holders", "address service", "Hosts that hold or announce a Service address.")
 ADDRESS_PROBLEMS = _add("service_address_problems", "reason", "Problems of Service addresses, as in kfctl doctor.")
 FLEET_CA_EXPIRY = _add("fleet_ca_expiration_timestamp_seconds", "", "Expiry of the fleet CA.")
 SNAPSHOT = _add("etcd_snapshot_timestamp_seconds", "", "When the newest verified etcd snapshot was saved, or 0.")

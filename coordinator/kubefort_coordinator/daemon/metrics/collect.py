@@ -186,7 +186,7 @@ def _problems(overview: Overview) -> Iterator[Sample]:
 
 def _vip(overview: Overview) -> Iterator[Sample]:
     if members := vip.members(overview):
-        yield catalog.VIP_HOLDERS, len(vip.holders(overview)), ()
+        yield catalog.VIP_ANNOUNCERS if members[0].anycast else catalog.VIP_HOLDERS, len(vip.holders(overview)), ()
     yield from ((catalog.VIP_HOLDER, each.holds, (each.name,)) for each in members if each.known)
 
 

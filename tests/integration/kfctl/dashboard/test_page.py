@@ -13,14 +13,15 @@ from pathlib import Path
 import pytest
 from kfctl.api import credentials
 from kubefort.errors import Refused
+from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import Overview
-from kubefort.model.status import Condition, Event
+from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, Condition, Event
 from msgspec.structs import replace
 from playwright.async_api import Browser
 
-from tests.support.kfctl.dashboard import NOW, FakeFleet, Tab, chromium, healthy_fleet, member
+from tests.support.kfctl.dashboard import NOW, PLANES, FakeFleet, Tab, chromium, healthy_fleet, member
 from tests.support.kfctl.fake_coordinator import Running
 from tests.support.paths import REPOSITORY
 
@@ -166,3 +167,24 @@ async def test_the_page_says_what_it_does_not_know(browser: Browser, tmp_path: P
             await tab.verdict("refused")
             await tab.shows("main.stale tr:has-text('cp1')")
             await screenshot(tab, "refused")
+
+
+async def test_bgp_sessions_and_announcements(browser: Browser, tmp_path: Path) -> None:
+    fake = healthy_fleet(5)
+    fake.overview = replace(fake.overview, cluster=Cluster("v1.34.3", vip=VirtualIP("192.0.2.10", mode="bgp")))
+    up = BgpSession("10.0.0.253", "established", 65010, 65001, bfd="up", since=NOW)
+    down = BgpSession("10.0.0.254", "down", 65010, 65001, BgpFailure.MD5, HOSTILE, since=NOW)
+    for name in PLANES:
+        status = member(name).status
+        assert status is not None
+        fake.change(name, status=replace(status, bgp=BgpStatus((up, down), ("192.0.2.10/32",))))
+    with Running(fake) as running:
+        async with dashboard(browser, running, tmp_path) as (tab, url):
+            await tab.shows("tr:has-text('192.0.2.10'):has-text('cp3'):has-text('over BGP')")
+            await tab.page.goto(f"{url.partition('#')[0]}#/host?name=cp1")
+            assert [(cells[1], cells[3], cells[6]) for cells in await tab.rows("BGP")] == [
+                ("Established", "65001", ""),
+                ("Down", "65001", f"PasswordMismatch: {SHOWN}"),
+            ]
+            await tab.shows("section[aria-label=BGP]:has-text('192.0.2.10/32')")
+            await screenshot(tab, "bgp")
