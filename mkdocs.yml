@@ -51,6 +51,7 @@ nav:
       - tasks/adopt-kubeadm.md
       - tasks/small-clusters.md
       - tasks/grow.md
+      - tasks/racks.md
       - tasks/add-nodes.md
       - tasks/unattended-joins.md
       - tasks/remove-nodes.md

@@ -147,6 +147,13 @@ async def path_mtu(source: bytes, destination: bytes) -> int:
     return 0
 
 
+async def mtu() -> int:
+    """Return the device's MTU, or 0 if there is no device. Raises KubefortError."""
+    async with _netlink("read") as netlink:
+        link = await _link(netlink)
+    return int(link.get("mtu")) if link is not None else 0
+
+
 async def exists() -> bool:
     """Return whether the host has Kubefort's device. Another device with the same name does not count."""
     if not index():

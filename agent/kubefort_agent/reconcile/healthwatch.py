@@ -6,15 +6,16 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from kubefort.errors import KubefortError, describe
 from kubefort.model.health import CHECK_INTERVAL_S, HostHealth, Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
+from msgspec.structs import replace
 
 from kubefort_agent.components.probes import Probe
-from kubefort_agent.reconcile import healthcheck
+from kubefort_agent.host import Host
+from kubefort_agent.reconcile import healthcheck, tunnelcheck
 from kubefort_agent.reconcile.report import Report
 
 RETRY_S = 10.0
@@ -29,9 +30,9 @@ class HealthWatch:
         report: Report,
         spec: Callable[[], NodeSpec | None],
         probes: Callable[[NodeSpec], Sequence[Probe]],
-        root: Path,
+        host: Host,
     ) -> None:
-        self._report, self._spec, self._probes, self._root = report, spec, probes, root
+        self._report, self._spec, self._probes, self._host = report, spec, probes, host
         self._began = 0.0
         self._found: tuple[Check, ...] | None = None
 
@@ -41,7 +42,10 @@ class HealthWatch:
         if spec is None:
             return HostHealth()
         reported, grace = self._report.status().conditions, self._report.grace
-        found = await healthcheck.check_host(spec, self._probes(spec), reported, self._root, grace)
+        found, tunnel = await asyncio.gather(
+            healthcheck.check_host(spec, self._probes(spec), reported, self._host.root, grace), self._tunnel(spec)
+        )
+        found = replace(found, checks=(*tunnel, *found.checks))
         self._record(spec, began, found.conditions, found.checks)
         return found
 
@@ -55,13 +59,18 @@ class HealthWatch:
                 continue
             try:
                 runtimes, checks = await healthcheck.check_cheaply(
-                    spec, self._probes(spec), before, self._root, self._report.grace
+                    spec, self._probes(spec), before, self._host.root, self._report.grace
                 )
+                checks = (*await self._tunnel(spec), *checks)
             except (KubefortError, OSError) as error:  # the agent must keep managing the host
                 runtimes, checks = (), (Check(Reason.CHECK_FAILED, "warning", describe(error)),)
             self._record(spec, began, runtimes, checks)
             slower = min(2 * pause, CHECK_INTERVAL_S) if before else RETRY_S
             pause = slower if self._found else CHECK_INTERVAL_S
+
+    async def _tunnel(self, spec: NodeSpec) -> tuple[Check, ...]:
+        """Its results come first, because they explain failures of cluster DNS."""
+        return await tunnelcheck.check_tunnel(self._host, spec.node.address) if spec.reaches("node") else ()
 
     def _record(self, spec: NodeSpec, began: float, conditions: Sequence[Condition], checks: Sequence[Check]) -> None:
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one

@@ -68,7 +68,7 @@ class Agent:
         self._report = Report(self.name, root)
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
-        self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, root)
+        self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, host)
         self._link = Link(
             lambda: coordinator_address.known(host, self._specs.spec),
             self._identity,

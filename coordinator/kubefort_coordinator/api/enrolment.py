@@ -57,7 +57,7 @@ def check_families(cluster: Cluster, host: HostRecord) -> None:
         missing = "IPv4" if ":" in host.address else "IPv6"
         raise Refused(
             f"the cluster is dual-stack, but {host.name} has no {missing} address through which to route to its pods",
-            "add one on the same network as its other address: `ip address add ADDRESS/PREFIX dev INTERFACE`",
+            "add one that the other hosts can reach: `ip address add ADDRESS/PREFIX dev INTERFACE`",
         )
 
 

@@ -333,8 +333,9 @@ class Cluster(Document, frozen=True):
     service_subnets: Annotated[tuple[str, ...], Setting(public=True)] = ("10.96.0.0/12",)
     """One Service subnet, or one for each IP family."""
     pod_network: Annotated[Literal["routed", "manifest", "external"], Setting(public=True)] = "routed"
-    """`routed` adds routes between hosts, which must share a subnet, and does not enforce NetworkPolicy. With
-    `manifest`, an add-on provides the pod network. With `external`, you install one."""
+    """`routed` adds routes between hosts, through a tunnel if they are on [different subnets](../tasks/racks.md), and
+    does not enforce NetworkPolicy. With `manifest`, an add-on provides the pod network. With `external`, you install
+    one."""
     pod_network_manifests: Annotated[tuple[str, ...], Setting("operation", on_hosts=False)] = ()
     """Shorthand for a first add-on named `pod-network` with these `manifests`."""
     container_runtime: Annotated[ContainerRuntime, Setting("rollout", ("containerd",), public=True)] = (

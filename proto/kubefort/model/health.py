@@ -39,6 +39,9 @@ class Reason(enum.StrEnum):
     SERVICE_UNREACHABLE = "ServiceUnreachable"
     NO_SERVICE_ROUTE = "NoRouteToServices"
     PROXY_UNHEALTHY = "KubeProxyUnhealthy"
+    TUNNEL_BLOCKED = "TunnelBlocked"
+    TUNNEL_MTU = "TunnelMTUTooSmall"
+    TUNNEL_NOT_CHECKED = "TunnelNotChecked"
     UNKNOWN = "HealthUnknown"
     CHECK_FAILED = "HealthCheckFailed"
     RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
@@ -140,7 +143,7 @@ class HostHealth(AgentReport, frozen=True):
 
     conditions   the host's components and container runtimes
     vip          the status of kubefort-vip; empty if it does not run on this host or does not respond
-    checks       the failed checks of cluster DNS, the `kubernetes` Service and kube-proxy; `name` is the reason
+    checks       the failed checks of cluster DNS, Services, kube-proxy and the tunnel; `name` is the reason
     vip_unknown  see NodeStatus
     busy         the host is overloaded, which may explain a timeout
     """

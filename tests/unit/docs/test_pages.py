@@ -71,7 +71,7 @@ def test_commands_and_flags_in_the_text_exist(page: Path) -> None:
 
 def test_flags_without_a_command_exist() -> None:
     named = {flag for page in PAGES for code in inline_code(page) for flag in re.findall(r"^--[a-z-]+", code)}
-    of_other_tools = {"--kubelet-insecure-tls"}
+    of_other_tools = {"--kubelet-insecure-tls", "--fail-open"}
     assert named - set(all_flags(resolve("kfctl")[0])) == of_other_tools
 
 

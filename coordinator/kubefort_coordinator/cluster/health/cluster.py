@@ -16,7 +16,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health import addons
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
-from kubefort_coordinator.cluster.health.network import check_pod_subnets, check_policies
+from kubefort_coordinator.cluster.health.network import check_pod_subnets, check_policies, has_enforcer
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.util import background
 
@@ -114,17 +114,22 @@ async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: 
     if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
         return "this adopted cluster has no CoreDNS Deployment"
     network = coordinator.records.require_cluster().cluster.pod_network
-    if reason != Reason.DNS_TIMEOUT or not coredns.ready or network == "routed":
+    if reason != Reason.DNS_TIMEOUT or not coredns.ready:
         return ""
-    if network == "external" or await _has_network_policies(coordinator):
+    if network == "external" or await _has_network_policies(coordinator, routed=network == "routed"):
         return "CoreDNS is ready, and a network policy may block queries from hosts, so test DNS from a pod"
     return ""
 
 
-async def _has_network_policies(coordinator: Coordinator) -> bool:
+async def _has_network_policies(coordinator: Coordinator, *, routed: bool) -> bool:
+    """The routed pod network enforces them only with an add-on."""
+
+    async def read(api: KubernetesClient) -> bool:
+        policies = await api.list("NetworkPolicy", SYSTEM, "networking.k8s.io/v1")
+        return bool(policies) and (not routed or await has_enforcer(api))
+
     try:
-        listing = _client(coordinator).list("NetworkPolicy", SYSTEM, "networking.k8s.io/v1")
-        return bool(await within(REQUEST_TIMEOUT_S, listing))
+        return await within(REQUEST_TIMEOUT_S, read(_client(coordinator)))
     except (KubefortError, TimeoutError):
         return False  # the DNS failure stays an error
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kubefort.model import health
+from kubefort.model import health, tunnel
 from kubefort.model.health import HostHealth, Problem, Reason
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
@@ -37,6 +37,7 @@ FAIR_SHARE = 0.2
 _DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
 _PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
 _FIREWALL = "on {host}: ip route; nft list ruleset    # check the routes to pods, and the firewall"
+_STALE = "kfctl nodes    # a host that is paused or disconnected does not accept the tunnel from new hosts"
 _AGENT_LOGS = "kfctl logs kubefort-agent --host {host}"
 _TEXTS: dict[str, tuple[str, str]] = {
     # the reasons that an agent may report: message, command
@@ -50,6 +51,18 @@ _TEXTS: dict[str, tuple[str, str]] = {
     ),
     Reason.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
     Reason.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
+    Reason.TUNNEL_BLOCKED: (
+        "the tunnel to pods on other subnets is blocked",
+        f"allow UDP port {tunnel.PORT} between all hosts, both ways, on routers and in host firewalls\n{_STALE}",
+    ),
+    Reason.TUNNEL_MTU: (
+        "the MTU between the subnets is too small for the tunnel",
+        "raise the MTU of the links between the subnets, or lower that of the hosts' interfaces to match",
+    ),
+    Reason.TUNNEL_NOT_CHECKED: (
+        "the tunnel to pods on other subnets could not be checked",
+        "on {host}: ping the hosts on other subnets; check the routes and the firewalls between the subnets",
+    ),
     Reason.RUNTIME_UNHEALTHY: ("the container runtime does not respond", "kfctl doctor {host}"),
     Reason.CONTAINERD_CONFIG: (
         "containerd's configuration lacks settings that the cluster needs",

@@ -65,21 +65,26 @@ def enforces_policies(daemon_set: Object) -> bool:
     return bool(daemon_set.get("status", {}).get("numberReady")) and any(each in names for each in ENFORCERS)
 
 
+async def has_enforcer(api: KubernetesClient) -> bool:
+    """Return whether a known implementation of NetworkPolicy runs. Raises what the client raises."""
+    async for daemon_sets in api.pages("DaemonSet", api_version="apps/v1"):
+        if any(map(enforces_policies, daemon_sets)):
+            return True
+    return False
+
+
 async def check_policies(api: KubernetesClient, pod_network: str) -> list[Problem]:
     """Report network policies that nothing enforces. Raises what the client raises."""
     page: Sequence[Object] = ()
     async for page in api.pages("NetworkPolicy", api_version="networking.k8s.io/v1"):  # noqa: B007 - one page is enough
         break
     names = [f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in page]
-    if not names:
+    if not names or await has_enforcer(api):
         return []
-    async for daemon_sets in api.pages("DaemonSet", api_version="apps/v1"):
-        if any(map(enforces_policies, daemon_sets)):
-            return []
     if pod_network == "routed":
         cause = "`podNetwork: routed` allows all traffic between pods"
     else:
         cause = "no ready DaemonSet runs a known implementation, such as Calico or Cilium; flannel alone has none"
-    command = "install kube-network-policies, or kube-router with only --run-firewall; both work with any pod network"
+    command = "add kube-network-policies to `addons`; see docs/tasks/addon-examples.md#kube-network-policies"
     message = f"network policies are not enforced: {format_names(names)}"
     return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, command, severity="warning")]

@@ -136,7 +136,8 @@ async def test_the_routed_network_needs_kube_proxy_and_every_node(running: Runni
 @pytest.mark.parametrize(
     ("network", "policy", "reason", "severity"),
     [
-        ("routed", True, "DNSTimeout", "error"),
+        ("routed", False, "DNSTimeout", "error"),
+        ("routed", True, "DNSTimeout", "warning"),
         ("manifest", False, "DNSTimeout", "error"),
         ("manifest", True, "DNSTimeout", "warning"),
         ("external", False, "DNSTimeout", "warning"),
@@ -164,6 +165,9 @@ async def test_network_policies_that_nothing_enforces_are_reported(running: Runn
     assert await reasons(running) == []
     listed.append(POLICY)
     assert await reasons(running) == unenforced
+    running.world.host_named("w-1").health = failing("DNSTimeout")  # so the policy does not explain this
+    assert await reasons(running) == [*unenforced, ("DNSTimeout", "error", "w-1")]
+    running.world.host_named("w-1").health = HostHealth()
     listed.append(daemon_set("cilium-agent", "quay.io/cilium/cilium:v1.18.0", ready=0))
     assert await reasons(running) == unenforced
     listed.append(daemon_set("policies", "registry.k8s.io/networking/kube-network-policies:v0.8.0"))
@@ -333,6 +337,15 @@ async def test_join_fails_without_services_unless_the_check_is_ignored_by_name(r
     for ignored, status in (("all", "failed"), ("addons", "succeeded")):
         running.world.server.runner.resume(id, (ignored,))
         assert (await running.end(id)).status == status
+
+
+@pytest.mark.usefixtures("fast")
+@pytest.mark.parametrize("reason", ["TunnelBlocked", "TunnelMTUTooSmall"])
+async def test_join_fails_with_the_reason_if_the_tunnel_does_not_work(running: Running, reason: str) -> None:
+    await bootstrap(running)
+    _, id = await running.join("w-2", "worker", health=failing(reason))
+    state = await running.end(id)
+    assert (state.status, f"[{reason}]" in state.error) == ("failed", True)
 
 
 @pytest.mark.usefixtures("fast")
