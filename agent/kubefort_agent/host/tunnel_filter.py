@@ -38,7 +38,8 @@ def _chains(local: bytes, subnets: Sequence[str]) -> dict[str, tuple[str, list[s
         "output": ("filter hook output priority -300", [f"{tunnel} {ip} saddr {own} {ip} daddr @hosts notrack"]),
         "input": (
             "filter hook input priority -10",
-            [f"{tunnel} {ip} daddr {own} {from_host} accept", f"{tunnel} drop"],
+            # A tracked packet may have been sent to a Service whose endpoint is the tunnel's port.
+            [f"{tunnel} {ip} daddr {own} {from_host} ct state untracked accept", f"{tunnel} drop"],
         ),
         "forward": (
             "filter hook forward priority -10",

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.routes import pack_network, pack_route
-from kubefort.model.tunnel import DEVICE
+from kubefort.model.tunnel import DEVICE, TunnelUse
 
 from kubefort_agent.host import Host, tunnel
 from kubefort_agent.host.reach import Reach, is_on
@@ -55,7 +55,7 @@ class PodRoutes(Resource):
         own: The host's own pod CIDRs, which get no route.
         peers: (CIDR, gateway) for the peers in the spec.
         addresses: The host's advertise address, and that of the other IP family.
-        tunnels: If False, the pods on other subnets get no route, because the network's routers know them.
+        use: Unless it is "send", the pods on other subnets get no route, because the network's routers know them.
     """
 
     check_interval_s: ClassVar[float] = 45.0  # the kernel reports most changes at once
@@ -63,7 +63,7 @@ class PodRoutes(Resource):
     own: tuple[str, ...] = ()
     peers: tuple[tuple[str, str], ...] = ()
     addresses: tuple[str, ...] = ()
-    tunnels: bool = True
+    use: TunnelUse = "send"
 
     @property
     def key(self) -> str:
@@ -133,12 +133,12 @@ class PodRoutes(Resource):
                 # Unknown is no reason to change a route.
                 if reach.is_remote(address, wanted[destination], default=destination in before):
                     remote[destination] = tunnel.next_hop(address, wanted.pop(destination))
-            if remote and self.tunnels:
+            if remote and self.use:
                 hops = {hop: hosts[destination] for destination, hop in remote.items()}
                 mtu = reach.mtu or await tunnel.path_mtu(own[0], min(hops.values()))
                 plan.tunnel = Tunnel(own[0], frozenset(hosts.values()), hops, self.own, self.subnets, mtu)
         host.routes.nearby = () if remote else reach.nearby
-        plan.direct, plan.tunneled = dict(wanted), dict(remote) if self.tunnels else {}
+        plan.direct, plan.tunneled = dict(wanted), dict(remote) if self.use == "send" else {}
         needed = plan.direct.keys() | plan.tunneled.keys()
         subnets = tuple(map(pack_network, self.subnets))
         for each in found:
@@ -170,11 +170,13 @@ class PodRoutes(Resource):
 
 async def _change(host: Host, plan: _Plan) -> None:
     failed = host.routes.change(plan.direct)  # first, so that a tunnel that cannot be set up does not block them
-    if plan.tunnel:
-        failed |= host.routes.change(plan.tunneled, await plan.tunnel.apply())
-    elif plan.is_complete and await tunnel.exists():
-        await tunnel.remove()
-    host.route_file.save()
+    try:
+        if plan.tunnel:
+            failed |= host.routes.change(plan.tunneled, await plan.tunnel.apply())
+        elif plan.is_complete and await tunnel.exists():
+            await tunnel.remove()
+    finally:
+        host.route_file.save()
     if failed or plan.invalid:
         changes = plan.direct | plan.tunneled
         first = next((_failure(each, changes[each], code) for each, code in failed.items()), None) or plan.invalid[0]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 
 import msgspec
 from kubefort.errors import Refused
+from kubefort.kubeadm.addresses import network_of
 from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
@@ -71,7 +73,34 @@ def product_uuid(coordinator: Coordinator, host: str) -> list[Check]:
     return [Check("ProductUUID", "warning", f"product_uuid {own} is also used by {', '.join(duplicates)}", hint)]
 
 
-COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {"ClockSkew": clock, "ProductUUID": product_uuid}
+def subnet_mask(coordinator: Coordinator, host: str) -> list[Check]:
+    """Check that a host and the control plane agree on whether they share a subnet. Otherwise only one tunnels."""
+
+    def subnet(record: HostRecord) -> str:
+        status = coordinator.sessions.session(record.name).status
+        networks = status.facts.networks if status else ()
+        return next((each for each in networks if _is_in(record.address, each)), "")
+
+    record = coordinator.records.require_host(host)
+    own = subnet(record) if coordinator.records.require_cluster().cluster.pod_network == "routed" else ""
+    for other in coordinator.records.control_plane_hosts() if own else ():
+        if (theirs := subnet(other)) and _is_in(other.address, own) != _is_in(record.address, theirs):
+            message = f"the subnet {own} overlaps {theirs} of {other.name}, so only one host reaches the other directly"
+            return [Check("SubnetMask", "error", message, "give both addresses the network's prefix length")]
+    return []
+
+
+def _is_in(address: str, network: str) -> bool:
+    with contextlib.suppress(ValueError):  # the host reported the network
+        return bool(network_of(address, (network,)))
+    return False
+
+
+COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {
+    "ClockSkew": clock,
+    "ProductUUID": product_uuid,
+    "SubnetMask": subnet_mask,
+}
 
 
 def checks(coordinator: Coordinator, host: str) -> list[Check] | None:

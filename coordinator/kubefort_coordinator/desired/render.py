@@ -270,6 +270,7 @@ def render(
         containerd=host.containerd,
         reboot=host.reboot.request,
         vip_leaving=record.announces_vip and record.drained_api_server == host.name,
+        tunnel=record.tunnel if cluster.announces_pods else "",
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
 

@@ -457,6 +457,11 @@ class Cluster(Document, frozen=True):
             return self.addons
         return (Addon(POD_NETWORK, self.pod_network_manifests, wait=False), *self.addons)
 
+    @property
+    def announces_pods(self) -> bool:
+        """Return whether the routers learn the hosts' pod ranges, so that the pod network needs no tunnel."""
+        return self.bgp is not None and self.bgp.announce_pod_ranges
+
     def component(self, name: str) -> ComponentSettings:
         """Return the settings of a component, or the defaults if it has none."""
         return self.components.get(name) or ComponentSettings()

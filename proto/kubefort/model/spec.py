@@ -11,6 +11,7 @@ from kubefort.model.document import Document
 from kubefort.model.keys import Key
 from kubefort.model.removed_flags import in_version
 from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.tunnel import TunnelUse
 
 Stage = Literal["absent", "enrolled", "prepared", "etcd", "control-plane", "node"]
 """How far a host is to be set up. Each stage includes the previous ones:
@@ -206,6 +207,7 @@ class NodeSpec(Document, frozen=True):
         other_vips: The virtual IPs that are served besides `cluster.vip` while it changes: first the new one, and then
             the old one. One VRRP group holds all their addresses, and accepts all their VRIDs.
         vip_leaving: With `vip.mode: bgp`, this host must withdraw the virtual IP, because its API server will stop.
+        tunnel: How a host that announces its pod range still uses the tunnel, while other hosts may not announce.
     """
 
     generation: int
@@ -244,6 +246,7 @@ class NodeSpec(Document, frozen=True):
     other_service_keys: tuple[VipKey, ...] = ()
     other_vips: tuple[VirtualIP, ...] = ()
     vip_leaving: bool = False
+    tunnel: TunnelUse = ""
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""

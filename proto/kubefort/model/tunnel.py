@@ -4,6 +4,11 @@ A host has the device only while another host is on another subnet. The tunnel r
 and carries both IP families. The device has the first address of each of the host's pod CIDRs, like the pod bridge.
 """
 
+from typing import Literal
+
+TunnelUse = Literal["", "receive", "send"]
+"""What a host does with the tunnel: nothing, only accept packets, or also route pod traffic through it."""
+
 DEVICE = "kubefort-vxlan"
 PORT = 7447
 """The UDP port. It is not VXLAN's usual 4789, so that opening it in a firewall exposes no other tunnel of the host."""

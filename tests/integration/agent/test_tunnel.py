@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import struct
@@ -11,8 +12,11 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort.model.tunnel import DEVICE, PORT, VNI
-from kubefort_agent.host import tunnel
+from kubefort.model.bgp import Bgp
+from kubefort.model.tunnel import DEVICE, PORT, VNI, TunnelUse
+from kubefort_agent.host import Host, tunnel, tunnel_filter
+from kubefort_agent.reconcile.drift_watch import DriftWatcher
+from msgspec.structs import replace
 
 from tests.support.netns import pod_hosts
 from tests.support.netns.pod_hosts import Namespace, Network, PodHost
@@ -101,34 +105,36 @@ def test_only_hosts_can_send_tunnel_packets(network: Network) -> None:
     receiver = c.pod.socket(c.pods[0], UDP)
     receiver.bind((c.pods[0], 9000))
 
-    def inject(sender: Namespace, to: str, text: bytes) -> None:
+    def inject(sender: Namespace, to: str, text: bytes, port: int = PORT) -> None:
         addresses = socket.inet_aton(a.pods[0]) + socket.inet_aton(c.pods[0])
         header = struct.pack("!BBHIBB", 0x45, 0, 28 + len(text), 0, 64, 17)
         checksum = -sum(struct.unpack("!9H", header + addresses)) % 0xFFFF
         packet = header + struct.pack("!H8s4H", checksum, addresses, 9000, 9000, 8 + len(text), 0) + text
         frame = tunnel.mac(socket.inet_aton(c.addresses[0])) + b"\x02\0\0\0\0\x01\x08\0" + packet
-        sender.socket(to, UDP).sendto(struct.pack("!II", 1 << 27, VNI << 8) + frame, (to, PORT))
+        sender.socket(to, UDP).sendto(struct.pack("!II", 1 << 27, VNI << 8) + frame, (to, port))
 
     def arriving() -> set[bytes]:
         senders = {b"outsider": network.router, b"remote pod": a.pod, b"local pod": c.pod}
         for text, sender in senders.items():
             for address in (c.addresses[0], "172.16.2.100"):
                 inject(sender, address, text)
+        inject(a.pod, c.addresses[0], b"service", 30000)
         inject(b, c.addresses[0], b"host")
         found = {receiver.recv(100)}
         receiver.settimeout(0.3)
         with contextlib.suppress(TimeoutError):
-            for _ in range(6):
+            for _ in range(7):
                 found.add(receiver.recv(100))
         receiver.settimeout(20)
         return found
 
     c.sh("ip address add 172.16.2.100/32 dev eth0")  # a virtual IP
+    c.sh(f"iptables -t nat -A PREROUTING -p udp --dport 30000 -j DNAT --to-destination {c.addresses[0]}:{PORT}")
     assert_pods_connect(a, c)
     assert arriving() == {b"host"}
     for host in (a, c):
         host.sh("nft delete table inet kubefort-tunnel")
-    assert arriving() == {b"host", b"outsider", b"remote pod", b"local pod"}
+    assert arriving() == {b"host", b"outsider", b"remote pod", b"local pod", b"service"}
     a.apply()
     c.apply()
     assert arriving() == {b"host"}
@@ -169,6 +175,51 @@ def test_drift_is_repaired(network: Network) -> None:
     assert_pods_connect(a, c)
 
 
+def test_tunnel_returns_from_the_stored_table_but_not_without_its_filter(
+    network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise KubefortError("nft failed")
+
+    a, c = network.join(1, 2)
+    a.sh(f"ip link delete {DEVICE}; nft flush ruleset")
+    a.host = Host(a.host.root)
+    with monkeypatch.context() as patch:
+        patch.setattr(tunnel_filter, "apply", fail)
+        with pytest.raises(KubefortError):
+            a.apply()
+    assert not has_tunnel(a)
+    a.apply()
+    assert_pods_connect(a, c)
+
+
+@pytest.mark.slow
+def test_flushed_ruleset_wakes_the_agent(network: Network) -> None:
+    a, _ = network.join(1, 2)
+
+    async def watch() -> list[str]:
+        woken = asyncio.Event()
+        watcher = DriftWatcher(a.host.root, woken.set)
+        watcher.listen()
+        watcher.begin([a.resource])
+        watcher.end((), in_sync=True)
+        a.sh("nft flush ruleset")
+        with contextlib.closing(watcher):
+            await asyncio.wait_for(woken.wait(), 30)
+        return list(watcher.since)
+
+    assert a.run(watch) == [a.resource.key]
+
+
+def test_new_address_moves_both_ends_of_the_tunnel(network: Network) -> None:
+    a, c = network.join(1, 2)
+    c.sh("ip address add 172.16.2.9/24 dev eth0")
+    c.addresses = ("172.16.2.9", c.addresses[1])
+    network.publish()
+    assert a.diff() == c.diff() == ()
+    assert_pods_connect(a, c)
+
+
 @pytest.mark.parametrize("racks", [(1, 1), (1, 1, 2)])
 def test_outage_of_the_hosts_network_changes_no_route(network: Network, racks: tuple[int, ...]) -> None:
     a, *others = network.join(*racks)
@@ -194,6 +245,25 @@ def test_host_with_a_second_address_in_the_other_subnet_agrees_with_its_hosts(ne
     a, c = network.join(1, 2)
     a.sh("ip link add other up type veth peer name end; ip link set end up; ip address add 172.16.2.200/24 dev other")
     assert a.diff() == c.diff() == ()
+
+
+def test_traffic_passes_at_each_step_between_the_tunnel_and_announced_ranges(network: Network) -> None:
+    a, b, c = network.join(1, 1, 2)
+    held = connect(a.pod, c.pod, c.pods[0])
+    for each in (network.router, a, c):
+        each.sh("sysctl -w net.ipv4.conf.all.rp_filter=2")
+    for cidr, via in network.table.items():
+        network.router.sh(f"ip route add {cidr} via {via}")
+    network.cluster = replace(network.cluster, bgp=Bgp(65010, (), announce_pod_ranges=True))
+    steps: tuple[TunnelUse, ...] = ("send", "receive", "", "receive", "send")
+    for use in steps:
+        for host in (a, c):
+            host.use = use
+            host.apply()
+            exchange(*held)
+        assert has_tunnel(a) == bool(use)
+        assert a.routes().keys() == {*b.cidrs, *(c.cidrs if use == "send" else ())}
+        assert_pods_connect(a, c)
 
 
 def test_tunnels_of_the_hosts_owner_are_left_alone(network: Network) -> None:

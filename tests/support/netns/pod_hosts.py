@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from kubefort.model.cluster import Cluster
 from kubefort.model.routes import RouteTable, digest_of
 from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.tunnel import TunnelUse
 from kubefort_agent.components.network import pod_routes
 from kubefort_agent.host import Host, firewall
 from kubefort_agent.resources import PodRoutes
@@ -66,6 +67,7 @@ class PodHost(Namespace):
     def __init__(self, network: Network, rack: int, number: int) -> None:
         super().__init__(f"{network.prefix}h{number}", network.stack)
         self.network, self.host = network, Host(network.directory / self.name)
+        self.use: TunnelUse = ""
         self.host.path("/var/lib/kubefort").mkdir(parents=True)
         self.addresses = v4, v6 = f"172.16.{rack}.{number}", f"2001:db8:{rack}::{number}"
         self.cidrs = f"10.0.{number}.0/24", f"fd00:0:1:{number}::/64"
@@ -90,7 +92,7 @@ class PodHost(Namespace):
     def resource(self) -> PodRoutes:
         first, second = self.addresses[:: -1 if self.network.over_ipv6 else 1]
         node = Node(self.name, first, "worker", self.cidrs, second_address=second)
-        found = pod_routes(NodeSpec(1, self.network.cluster, node, "node"))
+        found = pod_routes(NodeSpec(1, self.network.cluster, node, "node", tunnel=self.use))
         assert found is not None
         return found
 

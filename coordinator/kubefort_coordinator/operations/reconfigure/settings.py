@@ -35,6 +35,7 @@ from kubefort_coordinator.operations.node.labels import LabelNode
 from kubefort_coordinator.operations.reconfigure import convert, restart
 from kubefort_coordinator.operations.reconfigure.convert import record_run_modes
 from kubefort_coordinator.operations.reconfigure.load_balancer import WaitForKubeProxy, wait_for_sans
+from kubefort_coordinator.operations.reconfigure.tunnel import HoldTunnel, ReleaseTunnel
 from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.phases.restart import now
@@ -71,11 +72,13 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
     return (
         *(LabelNode(name, each) for name, each in arguments.nodes.items()),
         *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
+        *((HoldTunnel(skipped=arguments.skipped, fields=fields),) if "bgp" in fields else ()),
         *_rollout(arguments, coordinator, [host for host in arguments.hosts if host not in at_once]),
         *((WriteFiles(hosts=tuple(at_once), fields=fields),) if at_once else ()),
         *((RemoveCoreComponents(fields=fields),) if fields.keys() & {"kube_proxy", "dns"} else ()),
         *((AdmitWorkloads(fields=fields),) if "control_plane_workloads" in fields else ()),
         *((record,) if components or modes or fields else ()),
+        *((ReleaseTunnel(skipped=arguments.skipped),) if "bgp" in fields else ()),
         *((ApplyObjects(),) if others or fields.keys() != {"files"} else ()),  # no object describes the files
         *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
     )

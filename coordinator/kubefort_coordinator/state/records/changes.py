@@ -17,6 +17,7 @@ from kubefort.model.spec import (
     VipKey,
 )
 from kubefort.model.status import Facts
+from kubefort.model.tunnel import TunnelUse
 
 from kubefort_coordinator.state.records.documents import (
     Attempt,
@@ -63,6 +64,7 @@ class ClusterChanges(TypedDict, total=False):
     service_keys: ServiceKeys
     unconfirmed: bool
     reverted_term: int
+    tunnel: TunnelUse
 
 
 class HostChanges(TypedDict, total=False):

@@ -24,6 +24,7 @@ from kubefort.model.spec import (
     VipKey,
 )
 from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.tunnel import TunnelUse
 
 SNAPSHOT_SUFFIX = ".tar"
 
@@ -211,7 +212,7 @@ class ClusterRecord(Document, frozen=True):
         drained_api_server: The host that load balancers skip because its API server is about to stop, or "".
         etcd_token: Identifies the latest etcd restore; "" if there was none.
         restored: Equals `etcd_token` once etcd serves the restored data.
-        term, store_epoch, other_vips: See NodeSpec.
+        term, store_epoch, other_vips, tunnel: See NodeSpec.
         restarts: Component → when a restart was last requested (RFC 3339).
         node_metadata: Host name → the labels and taints to apply when a removed host, or its replacement, joins.
         key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
@@ -252,6 +253,7 @@ class ClusterRecord(Document, frozen=True):
     unconfirmed: bool = False
     reverted_term: int = 0
     other_vips: tuple[VirtualIP, ...] = ()
+    tunnel: TunnelUse = ""
 
     @property
     def vips(self) -> tuple[VirtualIP, ...]:

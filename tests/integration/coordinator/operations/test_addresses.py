@@ -19,7 +19,7 @@ from kubefort_agent.components.component import Context
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import EtcdOrigin
 from kubefort_coordinator.api import claims
-from kubefort_coordinator.cluster import host_addresses
+from kubefort_coordinator.cluster import host_addresses, preflight
 from kubefort_coordinator.controllers import host_addresses as controller
 from kubefort_coordinator.state.records import Settings
 from msgspec.structs import replace
@@ -219,6 +219,12 @@ async def test_no_host_enrols_with_an_address_that_etcd_may_still_list(running: 
     new = replace(coordinator.records.require_host("cp-3"), name="cp-4", address="192.0.2.42")
     with pytest.raises(Refused, match="cp-2"):
         claims.check_addresses(coordinator.records.require_cluster(), new, coordinator.records)
+
+
+async def test_subnet_mask_that_disagrees_with_the_control_plane_fails_preflight(running: Running) -> None:
+    for network, is_wrong in ((OLD, False), ("192.0.0.0/16", False), ("192.0.2.4/30", True), (NEW, False)):
+        await boot(running, "w-1", "192.0.2.4", network=network)
+        assert bool(preflight.subnet_mask(running.world.coordinator, "w-1")) == is_wrong, network
 
 
 async def test_host_with_on_link_routes_does_not_veto_an_address(running: Running) -> None:
