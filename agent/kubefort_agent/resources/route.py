@@ -83,6 +83,12 @@ class PodRoutes(Resource):
 
     async def apply(self, host: Host) -> None:
         async with host.routes.lock:
+            await self._apply(host)
+
+    async def _apply(self, host: Host) -> None:
+        device = tunnel.index()
+        await _change(host, await self._compare(host))
+        if device and tunnel.index() not in (0, device):  # a new address replaced the device, and its routes are gone
             await _change(host, await self._compare(host))
 
     async def follow(self, host: Host, changed: Iterable[str]) -> None:
@@ -93,8 +99,10 @@ class PodRoutes(Resource):
         async with host.routes.lock:
             wanted, nearby = self._wanted(host), host.routes.nearby
             plan = _Plan(*self._packed({cidr: wanted.get(cidr, "") for cidr in changed}))
-            is_direct = nearby and all(is_on(each, nearby) for each in plan.direct.values() if each)
-            await _change(host, plan if is_direct else await self._compare(host))
+            if nearby and all(is_on(each, nearby) for each in plan.direct.values() if each):
+                await _change(host, plan)
+            else:
+                await self._apply(host)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return tuple(map(RemoveRoute, self.subnets))
