@@ -76,6 +76,7 @@ nav:
       - tasks/container-runtime.md
       - tasks/load-balancer.md
       - tasks/service-addresses.md
+      - tasks/bgp.md
       - tasks/virtual-ip.md
       - tasks/certificates.md
       - tasks/external-ca-etcd.md

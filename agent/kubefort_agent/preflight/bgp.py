@@ -1,11 +1,13 @@
-"""Check that a host with a BGP peer can run BIRD."""
+"""Check that a host has the BGP peers that it needs, and can run BIRD."""
 
 from __future__ import annotations
 
 import os
 import re
 
+from kubefort.config.bgp import host_problems
 from kubefort.model.bgp import peers_of
+from kubefort.model.cluster import HostEntry
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system.process import run
@@ -19,9 +21,12 @@ OLDEST = (2, 0, 8)
 
 
 async def can_run(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check the binary, and that no routing daemon of the host's owner is in the way."""
+    """Check the host's peers, the binary, and that no routing daemon of the host's owner is in the way."""
+    entry = HostEntry(spec.node.name, spec.node.role, labels=spec.node.labels)
+    hint = "join with a token from `kfctl token create --label KEY=VALUE`, or add a peer with `kfctl apply`"
+    checks = [Check("BGP", "error", str(each), hint) for each in host_problems(spec.cluster, entry)]
     if not (peers := peers_of(spec.cluster.bgp, spec.node)):
-        return []
+        return checks
     found = await routing_daemons.clashes(peers, own_processes(host), host.root)
     command = install(host, "bird", debian="bird2")
     if not os.access(host.path(BINARY), os.X_OK):
@@ -30,7 +35,7 @@ async def can_run(host: Host, spec: NodeSpec) -> list[Check]:
         version = re.search(r"\d+(\.\d+)+", (await run(str(host.path(BINARY)), "--version", timeout=10)).stderr)
         if version and tuple(map(int, version[0].split("."))) < OLDEST:
             found.append((f"found BIRD {version[0]}, expected {'.'.join(map(str, OLDEST))} or newer", command))
-    return [Check("BGP", "error", message, hint) for message, hint in found]
+    return [*checks, *(Check("BGP", "error", *each) for each in found)]
 
 
 CHECKS = {"BGP": can_run}

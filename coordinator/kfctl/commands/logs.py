@@ -47,7 +47,7 @@ def command(
     from several hosts are merged by timestamp.
 
     COMPONENT is one of etcd, kube-apiserver, kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet,
-    containerd, kubefort-agent or kubefort-vip.
+    containerd, bird, kubefort-agent or kubefort-vip.
 
     \b
     Examples:

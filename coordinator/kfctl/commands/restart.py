@@ -53,7 +53,7 @@ def command(
     virtual IP moves to another host first. An etcd member is not stopped if etcd would lose quorum.
 
     COMPONENT is one of etcd, kube-apiserver, kube-controller-manager, kube-scheduler, haproxy, nginx, kubelet,
-    containerd or kubefort-vip.
+    containerd, bird or kubefort-vip.
 
     The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
 

@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
-from kubefort.model.bgp import Bgp, peers_of
+from kubefort.model import bgp
 from kubefort.model.cluster import (
     CONTROL_PLANE,
     SETTINGS,
@@ -223,7 +223,7 @@ def render(
     """
     cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
     cluster = msgspec.structs.replace(
-        cluster, files=files_for(cluster, host.role), bgp=_own_bgp(cluster, host), **_COORDINATOR_ONLY
+        cluster, files=files_for(cluster, host.role), bgp=bgp.of_host(cluster.bgp, host), **_COORDINATOR_ONLY
     )
     if host.untainted:
         cluster = msgspec.structs.replace(cluster, control_plane_workloads=True)
@@ -273,12 +273,6 @@ def render(
         tunnel=record.tunnel if cluster.announces_pods else "",
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
-
-
-def _own_bgp(cluster: Cluster, host: HostRecord) -> Bgp | None:
-    """Return the BGP settings with only the host's peers, so that it can fetch no other password."""
-    peers = (msgspec.structs.replace(each, hosts=(), host_selector={}) for each in peers_of(cluster.bgp, host))
-    return cluster.bgp and msgspec.structs.replace(cluster.bgp, peers=tuple(peers))
 
 
 def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:

@@ -14,7 +14,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.kubeadm.run_modes import VIP
-from kubefort.model import windows
+from kubefort.model import bgp, windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import GateName, GateSettings, RolloutOptions
 
@@ -30,7 +30,7 @@ Batch = tuple[str, ...]
 GATE = HealthGate.name
 """The name of the gate's phase, for OperationType.rechecks."""
 
-SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP})
+SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP, bgp.COMPONENT})
 """Components whose restart on a control-plane host interrupts the API clients of that host."""
 
 

@@ -25,8 +25,8 @@ def is_password(content: bytes) -> bool:
 def problems(cluster: Cluster, hosts: Iterable[HostEntry] = ()) -> list[Problem]:
     """Return the problems of the settings or, if there are none, of the peers that they give to `hosts`."""
     if cluster.bgp is None:
-        needed = cluster.vip is not None and cluster.vip.mode == "bgp"
-        return [Problem("vip.mode", "bgp requires the setting `bgp`, with your routers as peers")] if needed else []
+        message = "bgp requires the setting `bgp`; add your routers there, or apply `mode: layer2` before you remove it"
+        return [Problem("vip.mode", message)] if cluster.vip is not None and cluster.vip.mode == "bgp" else []
     found = list(setting_problems(cluster.bgp))
     if cluster.bgp.announce_pod_ranges and cluster.pod_network != "routed":
         found.append(Problem("bgp.announcePodRanges", f"requires podNetwork: routed, found {cluster.pod_network}"))

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from kubefort.config import fields, kubeadm_forms, schema_check, strict_yaml
+from kubefort.config import bgp, fields, kubeadm_forms, schema_check, strict_yaml
 from kubefort.config.validation import Problem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
@@ -93,6 +93,8 @@ def problems(
         checked = msgspec.structs.replace(file, kubernetes_version=stand_in or file.kubernetes_version)
         found = validate(overlay(current, checked, source.data) if current else checked.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
+        if current is None:
+            found += (each for each in bgp.problems(checked, file.hosts) if each not in found)
         # A reference stands for a value that only the coordinator knows, and checks.
         found = [each for each in found if not is_stored(source.texts.get(each.path, ""))]
     errors = [with_position(source, p, name) for p in found if p.severity == "error"]

@@ -125,7 +125,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     if cluster.vip is not None:
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)
-    found += bgp.problems(cluster, hosts)
+    found += bgp.problems(cluster, hosts if new else ())  # in a running cluster, only the coordinator knows all labels
     found += _failover(cluster.failover)
     found += _pool(cluster, hosts)
     found += _snapshots(cluster.etcd_snapshots)

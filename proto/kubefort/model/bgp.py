@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 from msgspec import field
+from msgspec.structs import replace
 
 from kubefort.model.document import Document
 
@@ -110,6 +111,12 @@ class Bgp(Document, frozen=True):
             if (not peer.hosts or host.name in peer.hosts) and peer.host_selector.items() <= host.labels.items():
                 found.setdefault(peer.protocol, peer)
         return tuple(found.values())
+
+
+def of_host(settings: Bgp | None, host: Host) -> Bgp | None:
+    """Return the settings that a host gets. They have only its peers, so that it can fetch no other password."""
+    peers = (replace(each, hosts=(), host_selector={}) for each in peers_of(settings, host))
+    return settings and replace(settings, peers=tuple(peers))
 
 
 def peers_of(settings: Bgp | None, host: Host) -> tuple[BgpPeer, ...]:

@@ -436,8 +436,9 @@ class Cluster(Document, frozen=True):
     control_plane_workloads: Annotated[bool, Setting("rollout", public=True, adopt=True)] = False
     """Whether [control-plane hosts run workloads](../tasks/small-clusters.md). If so, their nodes have neither the
     control-plane taint nor the label that excludes them from load balancers."""
-    bgp: Annotated[Bgp | None, Setting("rollout")] = None
-    """BGP sessions with your routers, over which hosts announce addresses.
+    bgp: Annotated[Bgp | None, Setting("rollout", public=True)] = None
+    """[BGP sessions](../tasks/bgp.md) with your routers, over which hosts announce addresses. `null` removes
+    them.
 
     Example: {localAS: 65010, peers: [{address: 10.0.0.1, as: 65001, bfd: true}]}
     """

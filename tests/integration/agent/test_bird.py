@@ -6,14 +6,22 @@ import json
 import signal
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from kubefort.errors import InvalidInput
 from kubefort.model.bgp import BGP_PORT, Bgp, BgpPeer, Preference
 from kubefort.model.document import encode
-from kubefort_agent.components.bird import ACCEPT_RULES, ACCEPT_TABLE
-from kubefort_agent.resources.bird import BINARY
+from kubefort.model.host_files import secret_name
+from kubefort.system import files
+from kubefort.system.process import CommandFailed
+from kubefort_agent.components.bird import ACCEPT_RULES, ACCEPT_TABLE, configuration
+from kubefort_agent.host import Host
+from kubefort_agent.resources.bird import BINARY, CONFIG, BirdConfig
+from kubefort_agent.resources.secret import CACHE_DIRECTORY
 from msgspec.structs import replace
 
+from tests.support.agent.specs import CP1
 from tests.support.bgp.fabric import Fabric, Machine
 from tests.support.netns.hosts import wait_for
 
@@ -146,3 +154,29 @@ peer = document.decode({encode(peer)!r}, bgp.BgpPeer, "")
 print(len(asyncio.run(clashes([peer], [{own}], pathlib.Path("/")))))
 """
     return int(host.inside(sys.executable, "-c", script))
+
+
+async def test_a_bad_configuration_never_replaces_a_good_one_and_the_password_is_never_shown(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.path("/proc").mkdir()
+    host.path(BINARY).parent.mkdir(parents=True)
+    host.path(BINARY).symlink_to(BINARY)
+    secret = host.path(CACHE_DIRECTORY / secret_name(STORED))
+    files.write(secret, f"{PASSWORD}\n", 0o600)
+    settings = Bgp(65010, (BgpPeer("10.30.0.1", 65001, password_file=STORED),))
+    good = BirdConfig(CONFIG, tuple(configuration(settings, CP1)))
+    undo = await good.undo(host)
+    await good.apply(host)
+    assert f'"{PASSWORD}"' in host.path(CONFIG).read_text()
+    assert host.path(CONFIG).stat().st_mode & 0o077 == 0
+    bad = BirdConfig(CONFIG, (*good.parts, "nonsense"))
+    assert PASSWORD not in "".join(await bad.diff(host))
+    with pytest.raises(CommandFailed):
+        await bad.apply(host)
+    assert await good.diff(host) == ()
+    secret.write_text('a"; }')
+    with pytest.raises(InvalidInput):
+        await good.apply(host)
+    for each in undo:
+        await each.run(host)
+    assert not host.path(CONFIG).parent.exists()

@@ -86,9 +86,13 @@ def changes(
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
     cluster, members = _addresses(found, cluster, members, file)
-    _service_pool(found, cluster, file, named)
+    needs_sessions = "bgp" in named and file.bgp not in (None, cluster.bgp)  # a pool may move to the new peers
+    if not needs_sessions:
+        _service_pool(found, cluster, file, named)
     modes = _run_modes(found, cluster, members, file, named)
     _configure(found, cluster, members, file, named, modes)
+    if needs_sessions:
+        _service_pool(found, cluster, file, named)
     _endpoint(found, cluster, members, file, named)
     if "store" in named and found.note("store", store, file.store):
         found.operations.append(("store", StoreArguments(file.store)))

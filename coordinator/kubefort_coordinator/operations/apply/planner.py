@@ -14,6 +14,7 @@ from kubefort.model.operation import (
     ApplyArguments,
     ConfigureArguments,
     ConvertArguments,
+    LoadBalancerArguments,
     RolloutOptions,
     UpgradeArguments,
 )
@@ -102,6 +103,7 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, tar
     Settings are validated for that version, and with the run modes that the conversions before them leave.
     """
     converted: dict[str, RunMode] = {}
+    configured: ConfigureArguments | None = None
     for name, step in (each for each in operations if not isinstance(each[1], UpgradeArguments)):
         arguments = _KINDS[name].resolve(step, coordinator)
         if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
@@ -109,6 +111,10 @@ def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, tar
         elif isinstance(arguments, ConfigureArguments):
             arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)
             settings.check(arguments, coordinator, target)
+            configured = arguments
+            continue
+        elif isinstance(arguments, LoadBalancerArguments):
+            load_balancer.check(arguments, coordinator, configured)
             continue
         _KINDS[name].check(arguments, coordinator)
 

@@ -12,6 +12,7 @@ from kubefort.model.operation import LabelArguments, NodeChange
 from kubefort.model.versions import ROLE_KEYS
 
 from kubefort_coordinator.clients.kubernetes.node_labels import apply_label_change, is_untainted, label_change_patch
+from kubefort_coordinator.cluster import bgp_peers
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
@@ -60,6 +61,9 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
             f"cannot change the label {', '.join(reserved)}: it marks {arguments.host} as a control-plane node",
             f"to run pods on it, remove the taint instead: kfctl node taint {arguments.host} {reserved[0]}-",
         )
+    if change.labels:
+        host = coordinator.records.require_host(arguments.host)
+        bgp_peers.require(coordinator.records.require_cluster().cluster, (host,), {host.name: change})
 
 
 def title(arguments: LabelArguments) -> str:

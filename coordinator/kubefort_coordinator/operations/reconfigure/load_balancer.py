@@ -24,7 +24,7 @@ from kubefort.errors import InvalidInput, Refused, Unavailable, describe
 from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, canonical, host_port, public_port, split_endpoint
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
-from kubefort.model.operation import LoadBalancerArguments
+from kubefort.model.operation import ConfigureArguments, LoadBalancerArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import BalancerKind, VipKey
 from kubefort.system import tls
@@ -32,7 +32,7 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
-from kubefort_coordinator.cluster import preflight, vip
+from kubefort_coordinator.cluster import bgp_peers, preflight, vip
 from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
@@ -44,7 +44,7 @@ from kubefort_coordinator.desired.load_balancers import (
     kind_on,
     require_image,
 )
-from kubefort_coordinator.desired.render import with_run_modes
+from kubefort_coordinator.desired.render import with_fields, with_run_modes
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.phases.addons import install_phases
@@ -101,8 +101,13 @@ def phases(arguments: LoadBalancerArguments, coordinator: Coordinator) -> tuple[
     )
 
 
-def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
-    """Raise Refused or InvalidInput if the cluster is not ready for the change, or would not work after it."""
+def check(
+    arguments: LoadBalancerArguments, coordinator: Coordinator, earlier: ConfigureArguments | None = None
+) -> None:
+    """Raise Refused or InvalidInput if the cluster is not ready for the change, or would not work after it.
+
+    `earlier` is a change that runs first. It can add the BGP peers that the virtual IP needs.
+    """
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     if cluster.load_balancer != arguments.previous:
         raise Refused(
@@ -121,11 +126,14 @@ def check(arguments: LoadBalancerArguments, coordinator: Coordinator) -> None:
     if arguments.to == "external" != arguments.previous and not arguments.endpoint:
         raise InvalidInput("an external load balancer requires an endpoint", "pass --endpoint HOST:PORT")
     changed = requested(coordinator, arguments)
+    if earlier is not None and "bgp" in earlier.fields:
+        changed = with_fields(changed, {"bgp": earlier.fields["bgp"]})
     planes = [host.address for host in coordinator.hosts.control_planes()]
     found = (*validate(in_version(changed)), *address_problems(changed, planes))
     problems = [str(each) for each in found if each.severity == "error"] or [*_conflicts(coordinator, changed)]
     if problems:
         raise InvalidInput("; ".join(problems), _FIX)
+    bgp_peers.require(changed, coordinator.hosts.control_planes(), earlier.nodes if earlier else {})
     require_image(changed, coordinator.publisher.artifacts())
 
 

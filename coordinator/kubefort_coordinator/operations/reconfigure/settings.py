@@ -16,7 +16,7 @@ from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import host_files
+from kubefort.model import bgp, host_files
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
@@ -24,7 +24,7 @@ from kubefort.model.removed_flags import unknown
 from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch, workloads_change
-from kubefort_coordinator.cluster import runtimes, stored_files
+from kubefort_coordinator.cluster import bgp_peers, runtimes, stored_files
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import cluster_of, with_fields, with_run_modes, with_settings
@@ -46,6 +46,8 @@ from kubefort_coordinator.util.text import format_names
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
 ADDONS = frozenset({"kube-proxy", "coredns"})
 """Components that Kubernetes rolls out itself."""
+SESSIONS_STABLE_S = 3.0
+"""How long BGP sessions must stay established after a change. An agent's first report can be from before it."""
 
 
 def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
@@ -139,7 +141,13 @@ def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) ->
 def _affected(arguments: ConfigureArguments) -> set[str]:
     """Return the components that may restart. It depends only on the arguments, so a resumed plan is the same."""
     files = CONTROL_PLANE_COMPONENTS if "files" in arguments.fields else ()
-    return {*arguments.components, *files, *(name for field in arguments.fields for name in SETTINGS[field].restarts)}
+    speaker = (bgp.COMPONENT,) if "bgp" in arguments.fields else ()  # it reloads, but restarts the changed sessions
+    return {
+        *arguments.components,
+        *files,
+        *speaker,
+        *(name for field in arguments.fields for name in SETTINGS[field].restarts),
+    }
 
 
 def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
@@ -169,6 +177,8 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str 
         problems += [f"{host.name}: {each}" for each in errors] if not problems else []
     if problems:
         raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
+    if "bgp" in arguments.fields:
+        bgp_peers.require(changed, coordinator.hosts.members(), arguments.nodes)
     if "container_runtime" in arguments.fields:
         runtimes.require_source(coordinator, changed.container_runtime)
     if unsupported := unknown(changed, changed.kubernetes_version):
@@ -299,6 +309,8 @@ def _restarts(
     """Return the components that the host must restart for these settings, or None if it already has them."""
     old = cluster_of(coordinator.records.require_cluster().cluster, host)
     new = with_fields(with_settings(old, components), fields)
+    if new.bgp != old.bgp and bgp.of_host(new.bgp, host) == bgp.of_host(old.bgp, host) and "bgp" not in host.fields:
+        new = msgspec.structs.replace(new, bgp=old.bgp)  # only the peers of other hosts change
     running = run_modes(coordinator.publisher.spec(host.name))
     # etcd is last, because preparing it moves the leader.
     return sorted(restarted_by(old, new) & running.keys(), reverse=True) if new != old else None
@@ -316,6 +328,7 @@ class Reconfigure(_ChangeSettings):
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
     kubelets: Mapping[str, HostKubelet] = field(default_factory=dict)
     name: ClassVar[str] = "reconfigure"
+    _established: dict[tuple[str, int], float] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     @property
     def title(self) -> str:
@@ -341,7 +354,19 @@ class Reconfigure(_ChangeSettings):
 
     async def health(self, coordinator: Coordinator, name: str) -> str:
         last = "etcd" if "etcd" in run_modes(coordinator.publisher.spec(name)) else "kubelet"
-        return await host_health.started(coordinator, name, last)
+        return await host_health.started(coordinator, name, last) or self._sessions(coordinator, name)
+
+    def _sessions(self, coordinator: Coordinator, name: str) -> str:
+        """Wait for the BGP sessions of a host that got new BGP settings."""
+        host, spec = coordinator.records.require_host(name), coordinator.publisher.spec(name)
+        if "bgp" not in self.fields or "bgp" not in host.fields or not bgp.peers_of(spec.cluster.bgp, spec.node):
+            return ""
+        key, now = (name, coordinator.publisher.generation(name)), coordinator.monotonic()
+        if wait := bgp_peers.not_established(coordinator, name):
+            self._established.pop(key, None)
+            return wait
+        is_stable = now - self._established.setdefault(key, now) >= SESSIONS_STABLE_S
+        return "" if is_stable else f"the BGP sessions of {name} to stay established"
 
 
 @dataclass(frozen=True)
