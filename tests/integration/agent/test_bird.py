@@ -88,6 +88,7 @@ def test_a_reload_keeps_the_session_and_only_what_is_asked_for_is_exchanged(fabr
     router.wait_next_hops(API, host)
     assert {*json.loads(router.vtysh("show bgp ipv4 json"))["routes"]} == {*offered}
     assert "172.20" not in host.birdc("show route") + host.inside("ip", "route", "show", "table", "all")
+    source_port = router.neighbor(host.address)["portForeign"]
     assert f":{BGP_PORT} " not in host.inside("ss", "-ltn")
 
     communities = ("65000:100", "4200000000:1:2")
@@ -105,8 +106,7 @@ def test_a_reload_keeps_the_session_and_only_what_is_asked_for_is_exchanged(fabr
     wait_for(lambda: accepted() == {"10.244.7.0/25", "172.20.0.0/16"}, "the accepted routes")
     assert f"table {ACCEPT_TABLE}" in host.inside("ip", "route", "get", "172.20.0.1")
     assert "via 10.99.1.77" in host.inside("ip", "route", "get", "10.244.7.1")
-    assert router.neighbor(host.address)["connectionsEstablished"] == 1
-    assert host.logs().count("Restarting protocol") == 0
+    assert router.neighbor(host.address)["portForeign"] == source_port
 
 
 @pytest.mark.slow

@@ -92,7 +92,7 @@ class Router(Machine):
         self.vtysh("configure", *added)
 
     def neighbor(self, address: str) -> dict[str, Any]:
-        """Return FRR's view of a session, with keys such as `bgpState` and `connectionsDropped`, or {}."""
+        """Return FRR's view of a session, with keys such as `bgpState` and `portForeign`, or {}."""
         found: dict[str, Any] = json.loads(self.vtysh(f"show bgp neighbors {address} json")).get(address, {})
         return found
 

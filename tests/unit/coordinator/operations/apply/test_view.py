@@ -59,7 +59,14 @@ SAMPLES: dict[str, Any] = {
     "name": "no",
     "domain": "example.internal",
     "endpoint": "api.example.org:443",
-    "vip": {"address": "10.0.0.100", "interface": "eth1", "vrid": 7, "intervalMs": 500, "transport": "multicast"},
+    "vip": {
+        "address": "10.0.0.100",
+        "interface": "eth1",
+        "vrid": 7,
+        "intervalMs": 500,
+        "transport": "multicast",
+        "mode": "bgp",
+    },
     "loadBalancer": "nginx",
     "loadBalancerPort": 9443,
     "failover": {"moveAfterSeconds": 7, "resetAfterSeconds": 70},
@@ -131,8 +138,20 @@ SAMPLES: dict[str, Any] = {
         "nodeGraceSeconds": 7,
     },
     "controlPlaneWorkloads": True,
+    "bgp": {
+        "localAS": 65010,
+        "peers": [
+            {"address": "10.0.0.253", "as": 65001, "localAS": 65011, "hosts": ["cp1"], "passwordFile": "password"},
+            {"address": "10.0.0.254", "as": 65002, "hostSelector": {"example.org/auth": "true"}, "bfd": True},
+        ],
+        "bfd": {"intervalMs": 70, "multiplier": 7},
+        "communities": ["10:20"],
+        "announcePodRanges": True,
+        "acceptRoutes": True,
+    },
 }
 NEEDS: dict[str, dict[str, Any]] = {
+    "vip": {"bgp": SAMPLES["bgp"]},
     "podNetworkManifests": {"podNetwork": "manifest"},
     "externalEtcd": {"certificateAuthorities": ETCD_CA},
 }
