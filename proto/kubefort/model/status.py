@@ -248,7 +248,7 @@ class BgpStatus(AgentReport, frozen=True):
 
 def host_route(address: str) -> str:
     """Return the CIDR that contains only the IP address."""
-    return str(ipaddress.ip_network(address))
+    return str(ipaddress.ip_network(address.partition("/")[0]))
 
 
 class NodeStatus(AgentReport, frozen=True):
