@@ -202,7 +202,7 @@ def running_version(record: ClusterRecord, host: HostRecord) -> str:
 
 
 def bootstrap_sample(record: ClusterRecord) -> tuple[str, ...]:
-    """Return the hosts that each host of the bootstrap must reach directly. If all reach these, they share a subnet."""
+    """Return the hosts that each host of the bootstrap checks that it has a route to."""
     is_checked = not record.bootstrapped and record.cluster.pod_network == "routed"
     return tuple(entry.name for entry in record.expected[:MAX_CANDIDATES]) if is_checked else ()
 

@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 from kubefort.kubeadm import kubelet
 from kubefort.model.routes import pack_network
+from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Check
 from kubefort.model.tunnel import PORT
 from kubefort_agent.host.echo import Prober
 from kubefort_agent.host.routes import KernelRoute
 from kubefort_agent.reconcile import tunnelcheck
+from kubefort_agent.reconcile.healthwatch import HealthWatch
+from kubefort_agent.reconcile.report import Report
 
 from tests.support.netns import pod_hosts
 from tests.support.netns.pod_hosts import Namespace, Network, PodHost
@@ -81,6 +84,15 @@ def test_small_mtu_is_fine_once_the_hosts_match_it(network: Network, over_ipv6: 
         host.sh("ip link set eth0 mtu 1400")
         host.apply()
     assert found(a) == []
+
+
+@pytest.mark.slow
+def test_health_check_of_the_agent_names_the_tunnel_first(network: Network) -> None:
+    a, _ = nodes(network, 1, 2)
+    filter_with(network.router, "forward", BLOCKED)
+    spec = NodeSpec(1, network.cluster, Node(a.name, a.addresses[0], "worker", a.cidrs), "node")
+    health = a.run(lambda: HealthWatch(Report(a.name, a.host.root), lambda: spec, lambda _: (), a.host).check())
+    assert health.checks[0].name == "TunnelBlocked"
 
 
 @pytest.mark.slow
