@@ -60,7 +60,7 @@ class ContainerHost(Host):
         self.disk.attach()
         run(
             *("docker", "run", "--detach", f"--name={self.container}", f"--hostname={self.name}"),
-            *(f"--network={network.network_name(self.lab)}", f"--ip={self.address}"),
+            *(f"--network={network.network_name(self.lab, self.rack)}", f"--ip={self.address}"),
             *(f"--label=kubefort-lab={self.lab}", "--stop-signal=SIGRTMIN+3", "--cgroupns=private"),
             *(
                 "--device-cgroup-rule=a *:* rwm",

@@ -49,6 +49,7 @@ class Host(ABC):
         name: The host name.
         suite: The Debian release.
         address: The IPv4 address of eth0, which is the same at every boot until Lab.set_address or Lab.move.
+        rack: The number of the host's rack, or 0 on the lab's flat network.
     """
 
     lab: str
@@ -56,6 +57,7 @@ class Host(ABC):
     suite: str
     image: str
     address: str = field(compare=False)
+    rack: int = 0
 
     environment: ClassVar[Mapping[str, str]] = ENVIRONMENT
 

@@ -1,4 +1,4 @@
-"""A lab: hosts on one network. Its state is stored in a file, so other processes can find it."""
+"""A lab: hosts on one network, or in racks. Its state is stored in a file, so other processes can find it."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
-from typing import TypedDict, TypeVar
+from typing import NotRequired, TypedDict, TypeVar
 
 from tests.lab import image, machine, network, vm_image
 from tests.lab.container import ContainerHost
 from tests.lab.host import Host
 from tests.lab.logs import collect
 from tests.lab.paths import cache, locked
+from tests.lab.racks import Racks, Router
 from tests.lab.shell import LabError, run, say, step
 from tests.lab.vm import VirtualMachine
 
@@ -28,6 +29,7 @@ class _State(TypedDict):
     subnet: str
     hosts: dict[str, dict[str, str]]
     partitions: list[list[str]]
+    racks: NotRequired[str]
 
 
 class Lab:
@@ -65,7 +67,8 @@ class Lab:
             for name, fields in self._state["hosts"].items():
                 if name not in self._hosts:
                     kind = KINDS[fields["kind"]]
-                    self._hosts[name] = kind(self.name, name, fields["suite"], fields["image"], fields["address"])
+                    rack = int(fields.get("rack", 0))
+                    self._hosts[name] = kind(self.name, name, fields["suite"], fields["image"], fields["address"], rack)
             return [self._hosts[name] for name in self._state["hosts"]]
 
     def host(self, name: str) -> Host:
@@ -74,14 +77,36 @@ class Lab:
                 return host
         raise LabError(f"lab {self.name} has no host {name!r}; it has {', '.join(self._state['hosts']) or 'none'}")
 
+    @property
+    def racks(self) -> Racks:
+        """The routed network, which is created at the first use."""
+        with self._lock:
+            if "racks" not in self._state:
+                machine.prepare()
+                self._directory.mkdir(parents=True, exist_ok=True)
+                with locked("network"), step("starting the routers"):
+                    self._state["racks"] = network.free_prefix()
+                    self._save()
+                    Racks(self.name, self._state["racks"]).create()
+            return Racks(self.name, self._state["racks"])
+
+    @property
+    def _routers(self) -> list[Router]:
+        return self.racks.all if "racks" in self._state else []
+
     # -- up and down
 
     def create(self, name: str, suite: str = "trixie", wait: bool = True, *, vm: bool = False) -> Host:
         """Create a host and wait for its boot, unless `wait` is False. `name` is lower case, up to 40 characters."""
         return self.create_all({name: suite}, wait=wait, vm=vm)[0]
 
-    def create_all(self, wanted: dict[str, str], wait: bool = True, *, vm: bool = False) -> list[Host]:
-        """Create hosts (name → suite) concurrently: containers, or virtual machines if `vm` is true."""
+    def create_all(
+        self, wanted: dict[str, str], wait: bool = True, *, vm: bool = False, racks: dict[str, int] | None = None
+    ) -> list[Host]:
+        """Create hosts (name → suite) concurrently: containers, or virtual machines if `vm` is true.
+
+        `racks` puts containers (name → 1, 2 or 3) into racks instead of the flat network.
+        """
         if not wanted:
             return []
         machine.prepare()
@@ -89,7 +114,7 @@ class Lab:
         images = {suite: ensure(suite) for suite in dict.fromkeys(wanted.values())}
         with self._lock:
             hosts = [
-                self._register(name, suite, images[suite], "vm" if vm else "container")
+                self._register(name, suite, images[suite], "vm" if vm else "container", (racks or {}).get(name, 0))
                 for name, suite in wanted.items()
             ]
         with step(f"starting {', '.join(wanted)}"):
@@ -98,8 +123,8 @@ class Lab:
                 each(Host.wait_boot, hosts)
         return hosts
 
-    def _register(self, name: str, suite: str, tag: str, kind: str) -> Host:
-        if not self._state["subnet"]:
+    def _register(self, name: str, suite: str, tag: str, kind: str, rack: int) -> Host:
+        if not rack and not self._state["subnet"]:
             self._directory.mkdir(parents=True, exist_ok=True)
             with locked("network"):
                 network.remove(self.name)
@@ -107,11 +132,11 @@ class Lab:
                 network.create(self.name, self._state["subnet"])
         if name in self._state["hosts"]:
             raise LabError(f"lab {self.name} already has a host named {name}")
-        prefix = self._state["subnet"].rpartition(".")[0]
+        prefix = (self.racks.routers[rack].subnet if rack else self._state["subnet"]).rpartition(".")[0]
         taken = {fields["address"] for fields in self._state["hosts"].values()}
         free = (f"{prefix}.{number}" for number in range(FIRST_ADDRESS, 200))
         address = next(address for address in free if address not in taken)
-        self._state["hosts"][name] = {"kind": kind, "suite": suite, "image": tag, "address": address}
+        self._state["hosts"][name] = {"kind": kind, "suite": suite, "image": tag, "address": address, "rack": str(rack)}
         self._save()
         return self.host(name)
 
@@ -136,6 +161,8 @@ class Lab:
             if leftovers:
                 run("docker", "rm", "--force", "--volumes", *leftovers, timeout=120)
             network.remove(self.name)
+            if "racks" in self._state:
+                self.racks.remove()
         self._state = {"subnet": "", "hosts": {}, "partitions": []}
         self._file.unlink()
 
@@ -176,11 +203,14 @@ class Lab:
 
     # -- faults that affect several hosts
 
-    def cut_power(self, *hosts: Host) -> None:
-        """Cut the power of these hosts (default: all) at the same instant. Writes that were not fsynced are lost."""
+    def cut_power(self, *hosts: Host, routers: Iterable[Router] = ()) -> None:
+        """Cut the power of these hosts and routers (default: all) at once. Writes that were not fsynced are lost."""
+        routers = list(routers) if hosts else self._routers
         victims = [host for host in hosts or self.hosts if host.powered]
         with step(f"cutting the power of {', '.join(host.name for host in victims)}"):
             # Disconnect first, so that no host acknowledges a write to a peer while the disks are stopped one by one.
+            for router in routers:
+                router.disconnect()
             each(Host.disconnect, victims)
             for host in victims:
                 host.disk.cut()
@@ -188,13 +218,17 @@ class Lab:
                 host.kill()
             each(lambda host: host.wait_off(), victims)
             each(lambda host: host.disk.detach(), victims)
+            for router in routers:
+                router.kill()
 
     def restore_power(self, *hosts: Host, wait: bool = False) -> None:
-        """Power on these hosts (default: all). If `wait` is true, wait until they have booted."""
+        """Power on these hosts (default: all), and then all routers. If `wait` is true, wait for the hosts' boot."""
         chosen = hosts or self.hosts
         with step(f"powering on {', '.join(host.name for host in chosen)}"):
             each(Host.start, chosen)
             self._apply_partitions()
+            for router in self._routers:
+                router.start()
             if wait:
                 each(Host.wait_boot, chosen)
 
@@ -226,6 +260,8 @@ class Lab:
     def logs(self, directory: Path) -> None:
         """Collect each host's logs and state in `directory`/HOST/. A dead host does not cause an error."""
         each(lambda host: collect(host, directory / host.name), self.hosts)
+        for router in self._routers:
+            router.logs(directory / router.name)
         say(f"logs are in {directory}")
 
     @property

@@ -19,7 +19,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "tasks.txt": ("ctr", "-n", "k8s.io", "tasks", "list"),
     "images.txt": ("ctr", "-n", "k8s.io", "images", "list", "-q"),
     "addresses.txt": ("ip", "addr"),
-    "routes.txt": ("ip", "route"),
+    "routes.txt": ("ip", "route", "show", "table", "all"),
     "sockets.txt": ("ss", "-tlnp"),
     "iptables.txt": ("iptables-save",),
     "disk.txt": ("df", "-h", "/var", "/etc", "/"),

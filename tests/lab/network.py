@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from tests.lab.shell import LabError, run, run_coded
 
 
-def network_name(lab: str) -> str:
-    return f"kubefort-lab-{lab}"
+def network_name(lab: str, rack: int = 0) -> str:
+    return f"kubefort-lab-{lab}-rack{rack}" if rack else f"kubefort-lab-{lab}"
 
 
 def bridge_name(subnet: str) -> str:
@@ -20,27 +20,38 @@ def bridge_name(subnet: str) -> str:
 
 def free_subnet() -> str:
     """Return the first 10.77.N.0/24 that does not overlap a route of this machine."""
+    return _first_free(f"10.77.{number}.0/24" for number in range(256))
+
+
+def free_prefix() -> str:
+    """Return "10.N" for the first 10.N.0.0/16 after 10.77.0.0/16 that does not overlap a route of this machine."""
+    return _first_free(f"10.{number}.0.0/16" for number in range(78, 96)).removesuffix(".0.0/16")
+
+
+def _first_free(candidates: Iterable[str]) -> str:
     taken = [ipaddress.ip_network(route["dst"], strict=False) for route in _routes() if route["dst"] != "default"]
-    for number in range(256):
-        subnet = ipaddress.ip_network(f"10.77.{number}.0/24")
+    for subnet in map(ipaddress.ip_network, candidates):
         if not any(subnet.overlaps(other) for other in taken if other.version == 4):
             return str(subnet)
-    raise LabError("no free subnet in 10.77.0.0/16")
+    raise LabError("no free subnet from 10.77.0.0 to 10.95.255.255")
 
 
 def _routes() -> list[dict[str, str]]:
     return list(json.loads(run("ip", "-j", "-4", "route", "show", "table", "main") or "[]"))
 
 
-def create(lab: str, subnet: str) -> None:
+def create(lab: str, subnet: str, rack: int = 0) -> None:
+    """Create a Docker network. In a rack, the gateway's address is left to the rack's router."""
+    options = [f"name={bridge_name(subnet)}", *(("inhibit_ipv4=true", "enable_ip_masquerade=false") if rack else ())]
     run(
         *("docker", "network", "create", "--driver=bridge", f"--subnet={subnet}"),
-        *(f"--opt=com.docker.network.bridge.name={bridge_name(subnet)}", network_name(lab)),
+        *(f"--opt=com.docker.network.bridge.{option}" for option in options),
+        network_name(lab, rack),
     )
 
 
-def remove(lab: str) -> None:
-    run_coded("docker", "network", "rm", network_name(lab), check=False)
+def remove(lab: str, rack: int = 0) -> None:
+    run_coded("docker", "network", "rm", network_name(lab, rack), check=False)
 
 
 def cable(pid: int) -> str:
