@@ -27,7 +27,10 @@ SPINE_AS, HOST_AS = 65000, 65010
 PASSWORD = "lab-secret"
 FRR = Path("/usr/lib/frr")
 DAEMONS = ("zebra", "bfdd", "bgpd")
+BUCKETS = 512
 
+_RESILIENT = 1_000_000
+"""The ID of the resilient group and of its routing table. FRR numbers its own groups from 1."""
 _SYSCTLS = (
     "net.ipv4.ip_forward=1",
     "net.ipv4.conf.all.rp_filter=0",
@@ -74,6 +77,11 @@ class Router:
     def subnet(self) -> str:
         return f"{self.prefix}.{self.number}.0/24"
 
+    @property
+    def uplink(self) -> str:
+        """The address at which the spine reaches a rack's router."""
+        return _link(self.prefix, self.number)[1]
+
     def run(self, *argv: str | Path, stdin: str = "", check: bool = True) -> str:
         """Run a command in the router's network namespace."""
         return run("nsenter", f"--net=/run/netns/{self.namespace}", *argv, stdin=stdin.encode(), check=check)
@@ -82,10 +90,34 @@ class Router:
         """Return FRR's answer to `show WHAT json`."""
         return json.loads(run("vtysh", "-N", self.namespace, "-c", f"show {what} json"))
 
+    def configure(self, line: str) -> None:
+        """Add a line to FRR's BGP configuration, until the next power cut."""
+        run("vtysh", "-N", self.namespace, "-c", "configure", "-c", f"router bgp {self.asn}", "-c", line)
+
     def next_hops(self, destination: str) -> set[str]:
         """Return the gateways of the kernel's route to exactly this address or range."""
         routes = json.loads(self.run("ip", "-j", "route", "show", "exact", destination))
         return {hop["gateway"] for route in routes for hop in route.get("nexthops", [route]) if "gateway" in hop}
+
+    def hash_resiliently(self, destination: str) -> None:
+        """Forward one address through a resilient group of its present next hops. Call it again after they change.
+
+        FRR cannot give a BGP route such a group, so a rule prefers a copy of the route.
+        """
+        (route,) = json.loads(self.run("ip", "-j", "route", "show", "exact", destination)) or [{}]
+        hops = {_RESILIENT + int(hop["gateway"].split(".")[3]): hop for hop in route.get("nexthops", [route]) if hop}
+        lines = [f"nexthop replace id {key} via {hop['gateway']} dev {hop['dev']}" for key, hop in hops.items()]
+        lines += [
+            f"nexthop replace id {_RESILIENT} group {'/'.join(map(str, hops))} type resilient buckets {BUCKETS}",
+            f"route replace {destination} nhid {_RESILIENT} table {_RESILIENT}",
+        ]
+        if not self.run("ip", "rule", "show", "table", str(_RESILIENT)):
+            lines.append(f"rule add table {_RESILIENT}")
+        self.run("ip", "-batch", "-", stdin="\n".join([*lines, ""]))
+
+    def hash_plainly(self) -> None:
+        """Undo hash_resiliently."""
+        self.run("ip", "rule", "delete", "table", str(_RESILIENT), check=False)
 
     def start(self) -> None:
         """Power the router on if it is off. It starts without any learned route."""

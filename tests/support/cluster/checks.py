@@ -6,7 +6,7 @@ import json
 import re
 from typing import Any
 
-from tests.lab import bundle, each
+from tests.lab import Host, bundle, each
 from tests.lab.shell import LabError
 from tests.support.cluster.operator import Operator
 
@@ -42,6 +42,14 @@ def etcdctl(operator: Operator, *arguments: str) -> str:
         *arguments,
         env={"ETCDCTL_API": "3"},
     )
+
+
+def lead_etcd(operator: Operator, host: Host) -> None:
+    """Make this host's member the leader of etcd."""
+    members = json.loads(etcdctl(operator, "member", "list", "-w", "json"))["members"]
+    (wanted,) = (member["ID"] for member in members if member["name"] == host.name)
+    endpoints = ",".join(member["clientURLs"][0] for member in members)
+    etcdctl(operator, f"--endpoints={endpoints}", "move-leader", f"{wanted:x}")
 
 
 def kubelets(operator: Operator) -> set[str]:
@@ -237,7 +245,7 @@ def cluster_works(operator: Operator, timeout: float = 400.0) -> None:
     api_servers_ready(operator)
     system_pods_ready(operator, timeout)
     pod_network_works(operator)
-    if operator.vip:
+    if operator.vip and not operator.first.rack:  # in racks, all control-plane hosts announce it
         one_holder(operator)
 
 
