@@ -189,7 +189,9 @@ class Router:
             "bgp bestpath as-path multipath-relax",
         ]
         for peer, asn in peers.items():
-            lines += [f"neighbor {peer} {what}" for what in (f"remote-as {asn}", "timers connect 1", "bfd profile fast")]
+            lines += [
+                f"neighbor {peer} {what}" for what in (f"remote-as {asn}", "timers connect 1", "bfd profile fast")
+            ]
         return "\n".join([*lines, *rack, ""])
 
 

@@ -44,7 +44,9 @@ def bgp_settings(operator: Operator) -> dict[str, Any]:
     return {
         "vip": {"address": operator.vip, "mode": "bgp"},
         "bgp": {"localAS": HOST_AS, "peers": peers, "communities": [COMMUNITY]},
-        "serviceLoadBalancer": {"pools": [{"name": "public", "addresses": [f"{racks.prefix}.101.0/28"], "mode": "bgp"}]},
+        "serviceLoadBalancer": {
+            "pools": [{"name": "public", "addresses": [f"{racks.prefix}.101.0/28"], "mode": "bgp"}]
+        },
         "hosts": [
             {"name": host.name, "role": operator.role(host), "labels": {ZONE: f"rack{host.rack}"}}
             for host in operator.hosts
