@@ -95,6 +95,7 @@ nav:
       - concepts/scale.md
       - concepts/virtual-ip.md
       - concepts/service-addresses.md
+      - concepts/bgp.md
       - concepts/data-retention.md
       - concepts/glossary.md
   - Reference:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
 import psutil
-from kubefort.system.process import CommandFailed, run
+from kubefort.system.process import CommandFailed, run, stream_lines
 
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.processes import procfs
@@ -105,6 +106,19 @@ async def is_shutting_down() -> bool:
     if await _logind("PreparingForShutdown") == ["true"]:
         return True
     return (await run("systemctl", "is-system-running", check=False, timeout=30)).stdout.strip() == "stopping"
+
+
+async def wait_for_shutdown() -> None:
+    """Return when logind announces a shutdown, which is before the kubelet stops pods. Raises CommandFailed."""
+    match = "type='signal',sender='org.freedesktop.login1',member='PrepareForShutdown'"
+    argv = ("busctl", "monitor", "--json=short", f"--match={match}")
+    async with contextlib.aclosing(stream_lines(*argv)) as lines:
+        async for line in lines:
+            with contextlib.suppress(ValueError, KeyError, TypeError):
+                message = json.loads(line)
+                if (message["member"], message["payload"]["data"]) == ("PrepareForShutdown", [True]):
+                    return
+    raise CommandFailed(argv, 0, "", "the connection to D-Bus was closed")
 
 
 async def _logind(name: str) -> list[str]:

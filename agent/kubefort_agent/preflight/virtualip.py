@@ -6,14 +6,14 @@ import asyncio
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.cluster import VirtualIP
+from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, VirtualIP
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.model.vip import VipProbe
 
 from kubefort_agent.components.vip import interfaces, vip_file
 from kubefort_agent.host import Host, facts
-from kubefort_agent.host.interfaces import on_subnet_of
+from kubefort_agent.host.interfaces import behind_gateway, on_subnet_of
 
 LISTEN_S = 1.3
 """How long to listen. Most VRRP routers advertise once a second, and kubefort-vip ten times a second."""
@@ -54,12 +54,23 @@ async def _check(host: Host, spec: NodeSpec, vip: VirtualIP, *, held: bool, own:
         return [Check("VirtualIP-Address", "error", message, hint)]
     if vip.mode == "bgp":
         return inside_subnets(host, vip)
+    if found := across_subnets(host, spec):
+        return found
     try:
         interface, vrrp = interfaces(spec, vip, host.root)
         heard = await host.cached_check(address, (vip, interface), lambda: _listen(spec, vip, interface, vrrp, held))
         return [*outside_subnets(host, vip), *heard]
     except KubefortError as error:
         return [Check("VirtualIP-Interface", "error", error.message, error.hint)]
+
+
+def across_subnets(host: Host, spec: NodeSpec) -> list[Check]:
+    """Report control-plane hosts behind a router, which neither VRRP nor the address can cross."""
+    names = {node.address: node.name for node in (*spec.peers, *spec.candidates) if node.role == CONTROL_PLANE}
+    if not on_subnet_of(spec.node.address, host.root) or not (remote := behind_gateway(names, host.root)):
+        return []
+    message = f"a layer 2 virtual IP cannot move to {names[remote[0]]} ({remote[0]}), which is on another subnet"
+    return [Check("VirtualIP-Subnet", "error", message, ACROSS_SUBNETS_HINT)]
 
 
 def inside_subnets(host: Host, vip: VirtualIP) -> list[Check]:
@@ -76,6 +87,7 @@ def outside_subnets(host: Host, vip: VirtualIP) -> list[Check]:
         return []
     message = f"virtual IP {vip.address} is in no subnet of this host, so other machines may not reach it"
     hint = "pass --vip=ADDRESS with an address in a subnet that `ip route` lists, or set vip.interface"
+    hint += "; for an address that routers learn, set `vip.mode: bgp`"
     return [Check("VirtualIP-Subnet", "warning" if vip.interface else "error", message, hint)]
 
 

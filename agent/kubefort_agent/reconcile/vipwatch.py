@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Literal, TypeVar
 
 import msgspec
+from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import VIP
 from kubefort.model.spec import NodeSpec
-from kubefort.model.vip import VipEvent
+from kubefort.model.vip import SOCKET_PATH, VipEvent, VipRequest
+from kubefort.system import log
 
+from kubefort_agent.host import boot
 from kubefort_agent.reconcile.grace import GracePeriods
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.vip import client
@@ -20,6 +24,7 @@ T = TypeVar("T")
 
 INTERVAL_S = 2.0
 MOVING_INTERVAL_S = 0.5
+SHUTDOWN_HOLD_S = 600.0
 
 _STATES = ("Initialize", "Backup", "Active")
 # A change in these fields is reported at once. Counters wait for the next periodic status.
@@ -51,6 +56,20 @@ async def read_status(grace: GracePeriods) -> dict[str, object] | None:
     return None if grace.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
 
 
+async def leave_before_shutdown(socket: Path = SOCKET_PATH) -> None:
+    """Make the routers prefer other hosts as soon as a shutdown begins. Runs until cancelled.
+
+    The kubelet stops the API server's pod before systemd stops kubefort-vip.
+    """
+    while True:
+        try:
+            await boot.wait_for_shutdown()
+            await client.ask(VipRequest(command="move", hold_s=SHUTDOWN_HOLD_S), socket)
+        except KubefortError as error:
+            log.get("vip").warning("cannot lower the BGP preference before a shutdown", error=error.message)
+            await asyncio.sleep(SHUTDOWN_HOLD_S)
+
+
 class VipWatch:
     def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
         self._report, self._spec, self._started = report, spec, time.time()
@@ -60,11 +79,21 @@ class VipWatch:
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        while True:
-            spec = self._spec()
-            await self.check(spec)
-            moving = spec is not None and (spec.vip_holder or spec.vip_leaving)
-            await asyncio.sleep(MOVING_INTERVAL_S if moving else INTERVAL_S)
+        leaving: asyncio.Task[None] | None = None
+        try:
+            while True:
+                spec = self._spec()
+                if spec is not None and spec.vips and not spec.runs_vrrp:
+                    leaving = leaving or asyncio.create_task(leave_before_shutdown())
+                elif leaving is not None:
+                    leaving.cancel()
+                    leaving = None
+                await self.check(spec)
+                moving = spec is not None and (spec.vip_holder or spec.vip_leaving)
+                await asyncio.sleep(MOVING_INTERVAL_S if moving else INTERVAL_S)
+        finally:
+            if leaving is not None:
+                leaving.cancel()
 
     async def check(self, spec: NodeSpec | None) -> None:
         """Poll once and report the status and new events."""

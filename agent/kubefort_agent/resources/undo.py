@@ -5,6 +5,7 @@ Each `run` restores the previous state and is safe to repeat.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import shutil
 from pathlib import Path
@@ -337,8 +338,12 @@ class LeaveVipGroup(Step, frozen=True):
     """
 
     async def run(self, host: Host) -> None:
-        with contextlib.suppress(Unavailable):  # it has stopped
+        try:
             await ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
+        except Unavailable:  # It has stopped. If it was killed, its BGP announcement is still there.
+            from kubefort_agent.vip.anycast import clean  # imported lazily to save memory
+
+            await asyncio.to_thread(clean, host.path(SOCKET_PATH.parent))
 
 
 class WithdrawServiceAddresses(Step, frozen=True):

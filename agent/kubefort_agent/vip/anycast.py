@@ -16,6 +16,7 @@ The route and the address have no lifetime, so they survive a crash or a restart
 
 from __future__ import annotations
 
+import contextlib
 import math
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -41,6 +42,7 @@ from kubefort_agent.vip.status import Client, StatusServer
 LEAVING_S = 2.5
 """The time for routers to prefer other hosts, and for open requests to end. The agent waits 3 s for a "move"."""
 
+_RULES_FILE = "anycast.nft"
 _LINGER_S = 2.0
 _OTHERS_ANSWER_S = 3.0
 _POLL_INTERVAL_S = 0.25
@@ -54,7 +56,7 @@ class Anycast:
         now = monotonic()
         self._path, self._file_stamp, self._config = path, file_stamp(path), config
         self._kernel, self._announcements = Kernel(), Announcements(Owner.API)
-        self._rules = Rules(run_dir, "anycast.nft", "open requests fail when the routers choose another host")
+        self._rules = Rules(run_dir, _RULES_FILE, "open requests fail when the routers choose another host")
         self._status = StatusServer(run_dir / vip.SOCKET_PATH.name, self._command)
         self._events = Events()
         self._health = Eligibility()
@@ -269,6 +271,17 @@ class Anycast:
             auth_mode="off",
             auth_send_key_id=None,
         )
+
+
+def clean(run_dir: Path) -> None:
+    """Withdraw what a killed process has left announced, if anything. Raises Unavailable."""
+    announcements = Announcements(Owner.API)
+    if found := announcements.read():
+        with contextlib.closing(Kernel()) as kernel:
+            for address in found:
+                remove_address(kernel, address)
+        Rules(run_dir, _RULES_FILE).run(strays.NO_RULES)
+        announcements.write({})
 
 
 def remove_address(kernel: Kernel, address: str) -> None:

@@ -13,11 +13,11 @@ from kubefort.config import addon_files, host_files, loader
 from kubefort.config.loader import ClusterFile
 from kubefort.diagnosis import releases
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.addresses import host_port
+from kubefort.kubeadm.addresses import host_port, network_of
 from kubefort.model import document
 from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.bundle import MANIFEST, read_manifest
-from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
+from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.health import ALLOW_WORKLOADS, COMPLETE_PHASE
 from kubefort.model.host_files import with_sources
@@ -60,6 +60,7 @@ async def init(options: InitOptions, timeout: float, output: Output) -> None:
         with this_host.exclusive_lock("init", "wait for it to finish, or run `kfctl operation watch`"):
             file, host = read_input(options, report.note)
             address = await own_address(options, file, host)
+            await require_one_subnet(options, file, address)
             report.note(f"setting up the coordinator on {host} at {address}")
             operator_credentials = await coordinator_setup.coordinator(address, options.operator_config)
             async with Client(operator_credentials) as client:
@@ -151,6 +152,20 @@ async def own_address(options: InitOptions, file: ClusterFile, host: str) -> str
         if earlier in await this_host.addresses():
             return earlier
     return await this_host.advertise_address()
+
+
+async def require_one_subnet(options: InitOptions, file: ClusterFile, own: str) -> None:
+    """Raise Refused if the file puts a layer 2 virtual IP on hosts of several subnets. Each host checks again later."""
+    is_layer2 = file.vip.mode == "layer2" if file.vip else bool(options.vip)
+    others = [each for each in file.hosts if each.role == CONTROL_PLANE and each.address not in ("", own)]
+    if not is_layer2 or not others or {"all", "virtualip-subnet"} & {name.lower() for name in options.ignored}:
+        return
+    networks = await this_host.networks()
+    if network_of(own, networks) and (far := next((h for h in others if not network_of(h.address, networks)), None)):
+        raise Refused(
+            f"cannot use a layer 2 virtual IP: {far.name} ({far.address}) is on another subnet than this host ({own})",
+            f"{ACROSS_SUBNETS_HINT}; nothing was changed",
+        )
 
 
 def _bootstrap(overview: Overview) -> OperationState | None:
@@ -271,6 +286,7 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
     report = reporter(output)
     file, host = read_input(options, report.note)
     address = await own_address(options, file, host)
+    await require_one_subnet(options, file, address)
     known = [read_manifest(directory).kubernetes_version for directory in options.bundles]
     running = options.operator_config.is_file()
     phases: list[str] = []

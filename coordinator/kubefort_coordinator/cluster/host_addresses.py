@@ -17,7 +17,7 @@ from itertools import chain
 from kubefort.config import validation
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, split_endpoint
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry
+from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, Cluster, HostEntry
 from kubefort.model.removed_flags import in_version
 from kubefort.model.status import Facts
 from msgspec.structs import replace
@@ -205,7 +205,8 @@ def _split_control_plane(
             continue
         for name, address in new.items() if network_of(new.get(witness.name, witness.address), facts.networks) else ():
             if name != witness.name and not network_of(address, facts.networks):
-                yield f"{address} is on no subnet of {witness.name}, which a virtual IP without `mode: bgp` requires"
+                what = f"{address} is on no subnet of {witness.name}"
+                yield f"{what}, which a layer 2 virtual IP requires: {ACROSS_SUBNETS_HINT}"
 
 
 def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:

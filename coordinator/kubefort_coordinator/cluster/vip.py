@@ -55,14 +55,19 @@ def not_serving(coordinator: Coordinator) -> str:
     return "" if len(held) == 1 else f"one host to hold the virtual IP ({' and '.join(held) or reason})"
 
 
+def exports(coordinator: Coordinator, name: str) -> bool:
+    """Return whether a host last reported that its BGP peers get the virtual IPs, with any preference."""
+    status, vips = coordinator.sessions.session(name).status, coordinator.records.require_cluster().vips
+    return status is not None and status.bgp is not None and all(status.bgp.announces(each.address) for each in vips)
+
+
 def not_announcing(coordinator: Coordinator, name: str) -> str:
     """Return why the routers cannot be relied on to send the connections for the virtual IP to a host, or ""."""
-    status, report = reported(coordinator, name), coordinator.sessions.session(name).status
-    if status is None or report is None:
+    if (status := reported(coordinator, name)) is None:
         return f"kubefort-vip on {name} does not respond"
     if status.preference != "normal" or not status.health.healthy:
         return f"{name}: {status.health.reason if status.preference == 'normal' else status.reason}"
-    return "" if report.bgp is not None and report.bgp.established else f"{name} has no established BGP session"
+    return "" if exports(coordinator, name) else f"{name} has no BGP session that carries the virtual IP"
 
 
 def blocker(coordinator: Coordinator, name: str) -> str:

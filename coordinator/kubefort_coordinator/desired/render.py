@@ -202,8 +202,9 @@ def running_version(record: ClusterRecord, host: HostRecord) -> str:
 
 
 def bootstrap_sample(record: ClusterRecord) -> tuple[str, ...]:
-    """Return the hosts that each host of the bootstrap checks that it has a route to."""
-    is_checked = not record.bootstrapped and record.cluster.pod_network == "routed"
+    """Return the hosts that each host of the bootstrap checks its route to, for the pod network or for VRRP."""
+    has_vrrp = record.cluster.vip is not None and not record.announces_vip
+    is_checked = not record.bootstrapped and (record.cluster.pod_network == "routed" or has_vrrp)
     return tuple(entry.name for entry in record.expected[:MAX_CANDIDATES]) if is_checked else ()
 
 
@@ -269,8 +270,8 @@ def render(
         self_upgrade=host.self_upgrade,
         containerd=host.containerd,
         reboot=host.reboot.request,
-        vip_leaving=record.announces_vip and record.drained_api_server == host.name,
         tunnel=record.tunnel if cluster.announces_pods else "",
+        vip_leaving=record.announces_vip and record.drained_api_server == host.name and host.role == CONTROL_PLANE,
         **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
     )
 

@@ -70,9 +70,13 @@ class HandOverVirtualIP(Phase):
         return DONE if held == [target] else Wait(f"{target} to take over the virtual IP from {self.host}", 0.5)
 
     def _withdraw(self, coordinator: Coordinator, others: list[str]) -> Outcome:
+        if self.host not in (each.name for each in vip.candidates(coordinator)):
+            return DONE
         if coordinator.records.require_cluster().drained_api_server != self.host:
             coordinator.publisher.update_cluster(drained_api_server="")  # the previous host may be the only other one
             blockers = [vip.not_announcing(coordinator, name) for name in others]
+            if all(blockers) and not vip.exports(coordinator, self.host):
+                return DONE  # Nothing is lost, and this may be the change that repairs BGP.
             if all(blockers):
                 return Wait(f"another host to announce the virtual IP ({blockers[0]})", 1.0)
             coordinator.publisher.update_cluster(drained_api_server=self.host)

@@ -120,6 +120,13 @@ def arguments(flags: Mapping[str, FlagValue]) -> tuple[tuple[str, str], ...]:
     return tuple((name, value) for name in sorted(flags) for value in flag_values(flags[name]))
 
 
+ACROSS_SUBNETS_HINT = (
+    "put all control-plane hosts on one subnet, or set `vip.mode: bgp` and `bgp`, "
+    "or use `loadBalancer: local` without `vip`"
+)
+"""What to do instead of a layer 2 virtual IP across subnets."""
+
+
 class VirtualIP(Document, frozen=True):
     """The address held by one healthy control-plane host."""
 

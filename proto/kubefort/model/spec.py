@@ -177,7 +177,7 @@ class NodeSpec(Document, frozen=True):
     Attributes:
         generation: Increases with every change.
         peers: The other control-plane hosts. The routes to all hosts are sent separately; see kubefort.model.routes.
-        candidates: At the stage "enrolled", some other hosts that the bootstrap will add, if the pod network is routed.
+        candidates: At the stage "enrolled", some other hosts that the bootstrap will add, if their subnets matter.
         etcd: None after the "etcd" stage means that the control plane is stopped while its etcd member is rebuilt.
         vip_keys: The keys accepted in VRRP advertisements.
         vip_send_key: The ID of the key that this host signs with, or 0 for the last key.

@@ -15,6 +15,7 @@ import pytest
 from kubefort.model import vip
 from kubefort.model.bgp import Bgp
 from kubefort.system import files
+from kubefort_agent.vip.anycast import clean
 from kubefort_agent.vip.strays import TABLE
 
 from tests.support.bgp.fabric import Fabric, Speaker
@@ -49,15 +50,21 @@ class Site:
         self.client, self.address, self.hosts = fabric.host(self.router), ADDRESS, list[Speaker]()
         self.client.inside("sysctl", "-qw", "net.ipv6.conf.eth0.accept_redirects=0")
 
-    def start(self, count: int, address: str = ADDRESS) -> list[Speaker]:
-        self.address, self.hosts = address, [self.fabric.host(self.router) for _ in range(count)]
-        for host in self.hosts:
-            host.bird(Bgp(65010, (self.router.peer(ipv6=":" in address),)))
+    def start(self, count: int, address: str = ADDRESS, *, second_rack: bool = False) -> list[Speaker]:
+        """Start `count` hosts in the client's rack, and with `second_rack` one more behind another router."""
+        routers = [self.router] * count
+        if second_rack:
+            routers.append(self.fabric.router(bfd=False))
+            self.fabric.connect(self.router, routers[-1])
+        self.address, self.hosts = address, [self.fabric.host(router) for router in routers]
+        for host, router in zip(self.hosts, routers, strict=True):
+            host.bird(Bgp(65010, (router.peer(ipv6=":" in address),)))
             self.serve(host)
             self.write(host)
             host.run_dir.mkdir()
             host.start()
-        self.wait_used(*self.hosts)
+        self.wait_used(*self.hosts[:count])
+        wait_for(lambda: len(self.router.paths(self.prefix)) == len(self.hosts), "the paths of all hosts")
         return self.hosts
 
     def serve(self, host: Speaker) -> None:
@@ -72,8 +79,12 @@ class Site:
         fields = {"addresses": (self.address,), "peers": tuple(own.values()), "interfaces": ("eth0",), **fields}
         files.write(host.config, vip.encode(vip.AnycastFile(mode="bgp", source=source, health=health, **fields)), 0o600)
 
+    @property
+    def prefix(self) -> str:
+        return f"{self.address}/{128 if ':' in self.address else 32}"
+
     def wait_used(self, *hosts: Speaker) -> None:
-        self.router.wait_next_hops(f"{self.address}/{128 if ':' in self.address else 32}", *hosts)
+        self.router.wait_next_hops(self.prefix, *hosts)
 
     def has_address(self, host: Speaker) -> bool:
         return f"{self.address}/" in host.inside("ip", "address", "show", "dev", "lo")
@@ -143,9 +154,9 @@ def test_a_slow_server_is_only_less_preferred_so_all_slow_servers_stay_announced
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("address", [ADDRESS, ADDRESS6])
-def test_no_request_fails_while_each_host_leaves_and_returns(site: Site, address: str) -> None:
-    hosts, finished = site.start(3, address), list[bool]()
+@pytest.mark.parametrize(("address", "near"), [(ADDRESS, 3), (ADDRESS6, 3), (ADDRESS, 1)])
+def test_no_request_fails_while_each_host_leaves_and_returns(site: Site, address: str, near: int) -> None:
+    hosts, finished = site.start(near, address, second_rack=near == 1), list[bool]()
 
     def requests() -> set[int]:
         """Keep each connection open for long enough that every change of the routes hits some."""
@@ -168,7 +179,7 @@ def test_no_request_fails_while_each_host_leaves_and_returns(site: Site, address
                 send(host, signal.SIGKILL)
                 site.serve(host)
                 site.write(host)
-                site.wait_used(*hosts)
+                site.wait_used(*hosts[:near])
                 time.sleep(1)  # for requests to reach it
         finally:
             finished.append(True)
@@ -208,6 +219,15 @@ def test_the_agents_move_leaves_the_last_host_announced_and_a_stop_removes_every
     assert not one.ask("take")["ok"]
     one.kill(signal.SIGTERM)
     site.wait_used()
+    assert (site.has_address(one), one.inside("nft", "list", "tables")) == (False, "")
+
+
+@pytest.mark.slow
+def test_a_reset_removes_what_a_killed_process_has_left(site: Site) -> None:
+    one, two = site.start(2)
+    one.kill()
+    inside(one.namespace, lambda: clean(one.run_dir))
+    site.wait_used(two)
     assert (site.has_address(one), one.inside("nft", "list", "tables")) == (False, "")
 
 

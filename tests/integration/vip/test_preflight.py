@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 import pytest
+from kubefort.model.bgp import AddressMode
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
@@ -27,13 +28,19 @@ print(json.dumps([[check.name, check.message] for check in found]))
 """
 
 
-def check(host: Host, address: str = VIP, member: Host | None = None, to: VirtualIP | None = None) -> dict[str, str]:
+def check(
+    host: Host,
+    address: str = VIP,
+    member: Host | None = None,
+    to: VirtualIP | None = None,
+    mode: AddressMode = "layer2",
+) -> dict[str, str]:
     ipv6 = ":" in address
 
     def node(one: Host) -> Node:
         return Node(f"n{one.number}", one.address6 if ipv6 else one.address, "control-plane")
 
-    cluster = Cluster("v1.36.2", vip=VirtualIP(address))
+    cluster = Cluster("v1.36.2", vip=VirtualIP(address, mode=mode))
     spec = NodeSpec(1, cluster, node(host), "enrolled", peers=(node(member),) if member else ())
     documents = (encode(each).decode() for each in (spec, to) if each)
     output: Any = json.loads(host.inside(sys.executable, "-c", CHECK, *documents))
@@ -63,6 +70,16 @@ def test_address_in_use_is_reported(lab: Lab, address: str) -> None:
     found = check(new, address)
     assert set(found) == {"VirtualIP-Address"}
     assert f"{address} is in use by" in found["VirtualIP-Address"]
+
+
+def test_a_layer_2_address_needs_one_subnet_and_an_address_for_bgp_must_be_outside_it(lab: Lab) -> None:
+    host, far = lab.host(), lab.host()
+    far.address = "10.98.0.2"
+    host.inside("ip", "route", "add", "default", "via", "10.99.0.254")
+    for to in (None, VirtualIP("10.99.0.101", "eth0")):  # a join, and `kfctl apply`
+        assert set(check(host, member=far, to=to)) == {"VirtualIP-Subnet"}
+    assert check(host, "192.0.2.10", member=far, mode="bgp") == {}
+    assert set(check(host, mode="bgp")) == {"VirtualIP-Subnet"}
 
 
 def test_a_member_checks_the_next_virtual_ip_while_it_holds_the_current_one(lab: Lab) -> None:

@@ -46,6 +46,14 @@ def serving(spec: NodeSpec, *, holder: bool) -> VipStatus:
     status = ACTIVE if holder else BACKUP
     if not spec.vips:
         return status
+    if not spec.runs_vrrp:
+        return msgspec.structs.replace(
+            BACKUP if spec.vip_leaving else ACTIVE,
+            addresses=tuple(each.address for each in spec.vips),
+            preference="" if spec.vip_leaving else "normal",
+            vrid=0,
+            interval_ms=0,
+        )
     file = vip_file(spec, spec.vips[0], "eth0", {})
     names = ("addresses", "vrid", "other_vrids", "interval_ms")
     return msgspec.structs.replace(status, **{name: getattr(file, name) for name in names})

@@ -229,9 +229,12 @@ class DeleteHost(Phase):
 def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     host, force = arguments.host, arguments.force
     gone = force or bool(arguments.successor)
+    record = coordinator.records.cluster()
+    withdraws = record is not None and record.announces_vip and not gone
     return (
         *((DrainHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
-        *((DrainApiServer(host),) if balanced(coordinator.records.cluster()) and not gone else ()),
+        *((HandOverVirtualIP(host),) if withdraws else ()),
+        *((DrainApiServer(host),) if balanced(record) and not gone else ()),
         RemoveEtcdMember(host, force),
         ResetHost(host, gone),
         DeleteNode(host),

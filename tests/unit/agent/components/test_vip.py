@@ -13,7 +13,7 @@ from kubefort.model.cluster import VirtualIP
 from kubefort.system import files
 from kubefort_agent.components import Context
 from kubefort_agent.components.network import virtual_ip
-from kubefort_agent.components.vip import VipConfig, interfaces, vip_file
+from kubefort_agent.components.vip import VipConfig, anycast_file, interfaces, vip_file
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.host.interfaces import interface_of
@@ -192,3 +192,13 @@ async def test_removing_the_virtual_ip_makes_a_running_process_leave(tmp_path_fa
         for step in await VipConfig(make_spec(), VIP).undo(host):
             await step.run(host)
     assert seen == [("leave", False)]
+
+
+def test_with_bgp_the_file_names_the_other_hosts_and_the_firewall_stays_closed_for_vrrp(tmp_path: Path) -> None:
+    cluster = make_cluster(vip=VirtualIP("192.0.2.10", mode="bgp"))
+    spec = replace(make_spec(), cluster=cluster, node=CP1, peers=(CP2,), vip_leaving=True)
+    file = anycast_file(spec, tmp_path)
+    assert (file.addresses, file.source, file.peers, file.leaving) == (("192.0.2.10",), CP1.address, (CP2.address,), True)
+    (tmp_path / "vip.json").write_bytes(vip.encode(file))
+    assert vip.load_any(tmp_path / "vip.json") == file
+    assert ("192.0.2.10" in for_host(spec).addresses, for_host(spec).vrrp) == (True, False)

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from kfctl.actions.init import dry_init, init
+from kfctl.actions.init import dry_init, init, require_one_subnet
 from kfctl.actions.init_config import InitOptions, requested_cluster, version_to_download
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
@@ -18,7 +18,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.firewall.rules import Rules
 from kubefort.model import document, host_files, outdated
-from kubefort.model.cluster import Cluster, VirtualIP
+from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import RuntimeStatus
@@ -374,3 +374,18 @@ async def test_host_unknown_to_coordinator_enrols_again(
     fake.failures["WatchOwnOperation"] = Refused("cp1 not found")
     await init(options, 30, "text")
     assert len(fake.requests("Enrol")) == 2
+
+
+async def test_a_layer_2_virtual_ip_across_subnets_is_refused(options: InitOptions, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def networks() -> tuple[str, ...]:
+        return ("10.0.1.0/24",)
+
+    def file(vip: VirtualIP, other: str) -> ClusterFile:
+        hosts = (HostEntry("cp2", "control-plane", other), HostEntry("w1", "worker", "10.0.3.1"))
+        return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", vip=vip, hosts=hosts)
+
+    monkeypatch.setattr(this_host, "networks", networks)
+    await require_one_subnet(options, file(VirtualIP("10.0.1.100"), "10.0.1.2"), "10.0.1.1")
+    await require_one_subnet(options, file(VirtualIP("192.0.2.10", mode="bgp"), "10.0.2.1"), "10.0.1.1")
+    with pytest.raises(Refused):
+        await require_one_subnet(options, file(VirtualIP("10.0.1.100"), "10.0.2.1"), "10.0.1.1")

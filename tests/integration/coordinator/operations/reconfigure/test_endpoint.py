@@ -16,7 +16,7 @@ from kubefort.model.addons import API_HOST, Addon
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import ApplyArguments, LoadBalancerArguments, OperationState, Plan
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, Facts, NodeStatus
+from kubefort.model.status import BgpSession, BgpStatus, Check, Facts, NodeStatus
 from kubefort_coordinator.api import claims
 from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.engine import planner
@@ -68,7 +68,10 @@ class Site:
             for name in (split_endpoint(each.cluster.endpoint)[0] for each in self.specs()):
                 assert self.serves(self.dns.get(name, name), name), name
         vip = msgspec.to_builtins(serving(spec, holder=spec.node.name == "cp-1")) if spec.vips else {}
-        return msgspec.structs.replace(status, vip=vip)
+        peers = spec.cluster.bgp.peers if spec.cluster.bgp else ()
+        announced = tuple(f"{each.address}/32" for each in spec.vips if each.mode == "bgp")
+        bgp = BgpStatus(tuple(BgpSession(each.address, "established") for each in peers), announced)
+        return msgspec.structs.replace(status, vip=vip, bgp=bgp if peers else None)
 
     def start(self, **settings: Any) -> Plan:
         file = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
@@ -120,6 +123,21 @@ async def test_every_host_has_a_working_endpoint_through_all_changes(site: Site)
     site.assert_serves_only(NAME, B)
     await site.apply(vip=None, endpoint="")
     site.assert_serves_only(FIRST)
+
+
+async def test_an_address_for_bgp_is_added_changed_and_removed_but_does_not_change_its_mode(site: Site) -> None:
+    bgp = {"localAS": 65010, "peers": [{"address": "192.0.2.254", "as": 65001}]}
+    for address in ("198.51.100.1", "198.51.100.2"):
+        settings: dict[str, Any] = {"bgp": bgp, "vip": {"address": address, "mode": "bgp"}}
+        for operation in site.start(**settings).operations:
+            ended = await site.running.end(operation.id)
+            assert ended.status == "succeeded", ended.error
+        site.assert_serves_only(address, address)
+    with pytest.raises(Refused):
+        site.start(vip={"address": A})
+    await site.apply(vip=None, endpoint="")
+    await site.apply(vip={"address": A})
+    site.assert_serves_only(A, A)
 
 
 async def test_a_change_survives_a_crash_at_every_journal_entry(site: Site) -> None:
