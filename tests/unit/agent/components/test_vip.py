@@ -198,7 +198,12 @@ def test_with_bgp_the_file_names_the_other_hosts_and_the_firewall_stays_closed_f
     cluster = make_cluster(vip=VirtualIP("192.0.2.10", mode="bgp"))
     spec = replace(make_spec(), cluster=cluster, node=CP1, peers=(CP2,), vip_leaving=True)
     file = anycast_file(spec, tmp_path)
-    assert (file.addresses, file.source, file.peers, file.leaving) == (("192.0.2.10",), CP1.address, (CP2.address,), True)
+    assert (file.addresses, file.source, file.peers, file.leaving) == (
+        ("192.0.2.10",),
+        CP1.address,
+        (CP2.address,),
+        True,
+    )
     (tmp_path / "vip.json").write_bytes(vip.encode(file))
     assert vip.load_any(tmp_path / "vip.json") == file
     assert ("192.0.2.10" in for_host(spec).addresses, for_host(spec).vrrp) == (True, False)

@@ -376,7 +376,9 @@ async def test_host_unknown_to_coordinator_enrols_again(
     assert len(fake.requests("Enrol")) == 2
 
 
-async def test_a_layer_2_virtual_ip_across_subnets_is_refused(options: InitOptions, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_layer_2_virtual_ip_across_subnets_is_refused(
+    options: InitOptions, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def networks() -> tuple[str, ...]:
         return ("10.0.1.0/24",)
 
