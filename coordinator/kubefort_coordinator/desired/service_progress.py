@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kubefort.model.bgp import Bgp
 from kubefort.model.health import Problem, Reason
 from kubefort.model.service_addresses import ServiceLoadBalancer
 
@@ -45,6 +46,7 @@ class ServiceProgress:
         changed: Address → when its candidates last changed, in monotonic seconds.
         lapses: The nodes whose readiness is in doubt, by name.
         error: Why changes to Services are not followed at the moment, or "".
+        peers: Host name → the settings and labels from which its BGP peers were last worked out, and their addresses.
     """
 
     pool: ServiceLoadBalancer | None = None
@@ -54,3 +56,4 @@ class ServiceProgress:
     changed: dict[str, float] = field(default_factory=dict)
     lapses: dict[str, Lapse] = field(default_factory=dict)
     error: str = ""
+    peers: dict[str, tuple[Bgp | None, dict[str, str], tuple[str, ...]]] = field(default_factory=dict)

@@ -67,8 +67,10 @@ def decide(
     trusted = {host.address: host for host in hosts if host.stage == "node" and host.key_hashes and not host.leaving}
     reports, new = holders.Reports(coordinator), list[ServiceAddress]()
     _track_lapses(coordinator, trusted.values(), nodes, by_node(old.values()))
-    members = [*_members(coordinator, trusted, nodes, reports)]
-    in_network, with_peer = _networks(coordinator, members), _with_peer(coordinator, trusted.values())
+    peers = _peers(coordinator, trusted.values() if routed else ())
+    members = [*_members(coordinator, trusted, nodes, reports, peers)]
+    in_network = _networks(coordinator, members)
+    with_peer = {ipv6: frozenset(n for n in peers for each in peers[n] if (":" in each) == ipv6) for ipv6 in (False, True)}
     demands = [
         _demand(
             before[address],
@@ -128,11 +130,16 @@ def _with_announcers(entry: ServiceAddress, former: Iterable[str], reports: hold
     return replace(entry, draining=tuple(draining[:MAX_ANNOUNCERS]))
 
 
-def _with_peer(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> dict[bool, frozenset[str]]:
-    """Return whether an address is IPv6 → the names of the hosts that have a BGP peer in its family."""
-    settings = coordinator.records.require_cluster().cluster.bgp
-    found = {(host.name, ":" in peer.address) for host in hosts for peer in peers_of(settings, host)}
-    return {ipv6: frozenset(name for name, family in found if family == ipv6) for ipv6 in (False, True)}
+def _peers(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> dict[str, tuple[str, ...]]:
+    """Return host name → the addresses of its BGP peers. Matching 5,000 hosts is too slow to repeat in each pass."""
+    settings, known = coordinator.records.require_cluster().cluster.bgp, {}
+    for host in hosts:
+        entry = coordinator.services.peers.get(host.name)
+        if entry is None or entry[0] is not settings or entry[1] != host.labels:
+            entry = settings, host.labels, tuple(peer.address for peer in peers_of(settings, host))
+        known[host.name] = entry
+    coordinator.services.peers = known
+    return {name: addresses for name, (_, _, addresses) in known.items()}
 
 
 def _order(entry: ServiceAddress) -> tuple[bool, int, str]:
@@ -190,10 +197,9 @@ def _track_lapses(
 
 
 def _members(
-    coordinator: Coordinator, hosts: Mapping[str, HostRecord], nodes: Mapping[str, NodeState], reports: holders.Reports
+    coordinator: Coordinator, hosts: Mapping[str, HostRecord], nodes: Mapping[str, NodeState], reports: holders.Reports, peers: Mapping[str, tuple[str, ...]]
 ) -> Iterator[Member]:
     now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
-    bgp = coordinator.records.require_cluster().cluster.bgp
     for host in hosts.values():
         node, lapse = nodes.get(host.name, NodeState()), coordinator.services.lapses.get(host.name)
         if host.role == CONTROL_PLANE or not node.excluded:
@@ -202,7 +208,7 @@ def _members(
             # A node that its peers no longer hear is down, and not just late with its status.
             excused = lapse is not None and coordinator.monotonic() < lapse.until and host.address not in silent
             ready, steady, leaving = node.ready or excused, reachable and lapse is None, host.cordon is not None
-            rack = " ".join((host.labels.get(_ZONE, ""), *(peer.address for peer in peers_of(bgp, host))))
+            rack = " ".join((host.labels.get(_ZONE, ""), *peers.get(host.name, ())))
             yield Member(host.name, host.address, ready, steady, node.cordoned, leaving, node.excluded, rack)
 
 

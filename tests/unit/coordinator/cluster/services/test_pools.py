@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.health import Reason
-from kubefort.model.operation import ServicePoolArguments
+from kubefort.model.operation import ApplyArguments, ServicePoolArguments
 from kubefort.model.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
 from kubefort.model.status import BgpStatus
 from kubefort_coordinator.clients.kubernetes.services import Endpoints, NodeState, Service, service_of
@@ -23,6 +23,7 @@ from kubefort_coordinator.cluster.services.allocation import allocate
 from kubefort_coordinator.cluster.services.decision import decide
 from kubefort_coordinator.cluster.services.placement import Demand, Member, spread
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.operations.apply import planner
 from kubefort_coordinator.operations.vip import service_pool
 from kubefort_coordinator.state.records import Cordon
 
@@ -161,6 +162,27 @@ def test_each_pool_uses_only_the_nodes_that_can_serve_it(coordinator: Coordinato
     assert candidates(coordinator, WEB) == ["w2"]
     run_pass(coordinator, pool="spare")
     assert candidates(coordinator, WEB) == ["w4"]
+
+
+def test_announcers_follow_the_peers_and_the_labels(coordinator: Coordinator) -> None:
+    run_pass(coordinator)
+    settings = Bgp(65010, (BgpPeer("10.0.1.1", 1, host_selector={"edge": "yes"}),))
+    cluster = coordinator.records.require_cluster().cluster
+    coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, bgp=settings))
+    run_pass(coordinator)
+    assert candidates(coordinator, WEB) == []
+    assert [each.reason for each in holders.faults(coordinator)] == [Reason.ADDRESS_NOT_HELD]
+    coordinator.publisher.update_host("w4", labels={"edge": "yes"})
+    run_pass(coordinator)
+    assert candidates(coordinator, WEB) == ["w4"]
+
+
+def test_apply_replaces_the_pools(coordinator: Coordinator) -> None:
+    pool = f"{{name: public, addresses: [{PUBLIC}, '{SIX}'], mode: bgp, autoAssign: false}}"
+    content = f"apiVersion: kubefort.dev/v1\nkind: Cluster\nserviceLoadBalancer: {{pools: [{pool}]}}\n"
+    steps = planner.plan(ApplyArguments(content=content.encode(), name="f"), coordinator)
+    print(steps)
+    assert steps.operations == (("service-pool", ServicePoolArguments(ServiceLoadBalancer(pools=(ROUTED,)))),)
 
 
 def test_change_of_announcers_leaves_the_specs_of_the_others(coordinator: Coordinator) -> None:
