@@ -70,7 +70,9 @@ def decide(
     peers = _peers(coordinator, trusted.values() if routed else ())
     members = [*_members(coordinator, trusted, nodes, reports, peers)]
     in_network = _networks(coordinator, members)
-    with_peer = {ipv6: frozenset(n for n in peers for each in peers[n] if (":" in each) == ipv6) for ipv6 in (False, True)}
+    with_peer = {
+        ipv6: frozenset(n for n in peers for each in peers[n] if (":" in each) == ipv6) for ipv6 in (False, True)
+    }
     demands = [
         _demand(
             before[address],
@@ -197,7 +199,11 @@ def _track_lapses(
 
 
 def _members(
-    coordinator: Coordinator, hosts: Mapping[str, HostRecord], nodes: Mapping[str, NodeState], reports: holders.Reports, peers: Mapping[str, tuple[str, ...]]
+    coordinator: Coordinator,
+    hosts: Mapping[str, HostRecord],
+    nodes: Mapping[str, NodeState],
+    reports: holders.Reports,
+    peers: Mapping[str, tuple[str, ...]],
 ) -> Iterator[Member]:
     now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
     for host in hosts.values():

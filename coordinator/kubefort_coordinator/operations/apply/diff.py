@@ -86,7 +86,8 @@ def changes(
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
     cluster, members = _addresses(found, cluster, members, file)
-    needs_sessions = "bgp" in named and file.bgp not in (None, cluster.bgp)  # a pool may move to the new peers
+    # Sessions come before the BGP pools that need them, and go after them.
+    needs_sessions = bool(file.service_load_balancer and file.service_load_balancer.ranges("bgp"))
     if not needs_sessions:
         _service_pool(found, cluster, file, named)
     modes = _run_modes(found, cluster, members, file, named)

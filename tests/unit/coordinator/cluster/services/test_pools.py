@@ -181,8 +181,21 @@ def test_apply_replaces_the_pools(coordinator: Coordinator) -> None:
     pool = f"{{name: public, addresses: [{PUBLIC}, '{SIX}'], mode: bgp, autoAssign: false}}"
     content = f"apiVersion: kubefort.dev/v1\nkind: Cluster\nserviceLoadBalancer: {{pools: [{pool}]}}\n"
     steps = planner.plan(ApplyArguments(content=content.encode(), name="f"), coordinator)
-    print(steps)
     assert steps.operations == (("service-pool", ServicePoolArguments(ServiceLoadBalancer(pools=(ROUTED,)))),)
+
+
+@pytest.mark.parametrize(
+    ("mode", "order"), [("bgp", ["configure", "service-pool"]), ("layer2", ["service-pool", "configure"])]
+)
+def test_apply_changes_the_sessions_before_a_bgp_pool(coordinator: Coordinator, mode: str, order: list[str]) -> None:
+    content = f"""
+        apiVersion: kubefort.dev/v1
+        kind: Cluster
+        bgp: {{localAS: 65011, peers: [{{address: 192.0.2.254, as: 65001}}]}}
+        serviceLoadBalancer: {{pools: [{{name: a, addresses: [{PUBLIC}], mode: {mode}}}]}}
+    """
+    steps = planner.plan(ApplyArguments(content=content.encode(), name="f"), coordinator)
+    assert [name for name, _ in steps.operations] == order
 
 
 def test_change_of_announcers_leaves_the_specs_of_the_others(coordinator: Coordinator) -> None:
