@@ -274,7 +274,7 @@ groups:
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortvirtualipheldtwice
 
       - alert: KubefortVirtualIPNotAnnounced
-        expr: group by (job) (kubefort_problem{reason="VipNotAnnounced", severity="error"})
+        expr: group by (job) (kubefort_problem{reason="VipNotAnnounced"} and on (job, instance) kubefort_cluster_vip_announcers == 0)
         for: 2m
         keep_firing_for: 3m
         labels: {severity: critical}

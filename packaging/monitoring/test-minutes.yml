@@ -275,7 +275,7 @@ tests:
       - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
       - {series: 'kubefort_problem{job="kubefort",instance="a",reason="VipNotAnnounced",severity="warning"}', values: 1x60}
-      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="VipNotAnnounced",severity="error"}', values: _x20 1x40}
+      - {series: 'kubefort_cluster_vip_announcers{job="kubefort",instance="a"}', values: 2x19 0x40}
       - {series: 'kubefort_host_bgp_session_up{job="kubefort",instance="a",host="w1",peer="10.0.0.1"}', values: 0x60}
       - {series: 'kubefort_host_bgp_session_up{job="kubefort",instance="a",host="w2",peer="10.0.0.1"}', values: 0x60}
       - {series: 'kubefort_host_bgp_session_up{job="kubefort",instance="a",host="w2",peer="10.0.0.2"}', values: 0x4 1x60}

@@ -71,7 +71,7 @@ def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
     """Return the host's own problems. The coordinator judges holders and conflicts, because it sees all hosts."""
     hint = f"run `kfctl logs HOST {VIP}` to find the cause"
     if status is None:
-        message = f"{VIP} does not respond, so this host holds no Service address"
+        message = f"{VIP} does not respond, so this host can neither hold Service addresses nor update their routes"
         return (Check(NOT_RESPONDING, "warning", message, hint),)
     found = [Check(DEGRADED, "warning", warning, hint) for warning in status.warnings]
     if status.silent_peers:

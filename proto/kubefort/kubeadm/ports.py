@@ -106,7 +106,7 @@ def of_host(spec: NodeSpec) -> tuple[Port, ...]:
         "api": control_plane,
         "etcd": control_plane and not cluster.external_etcd,
         "api-vip": spec.runs_vrrp,
-        "vip": spec.runs_vrrp or cluster.service_load_balancer is not None,
+        "vip": spec.runs_vrrp or bool((pools := cluster.service_load_balancer) and pools.ranges("layer2")),
         "balancer": balancer is not None or (control_plane and cluster.load_balancer in BALANCERS),
         "bgp": bool(peers),
         "bfd": any(peer.bfd for peer in peers),

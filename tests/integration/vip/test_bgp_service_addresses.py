@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import signal
 import socket
@@ -104,6 +105,11 @@ def test_nodes_announce_what_they_can_forward_and_refuse_other_ports(rack: Rack)
             with pytest.raises(ConnectionRefusedError):
                 rack.ask(address)
             rack.hosts[1].ip(f"address replace {prefix} dev lo")
+        # With IPVS, that address is also the source of the host's own connections to the Service.
+        backend = rack.backend.address6 if ":" in address else rack.backend.address
+        inside(
+            two.host.namespace, functools.partial(socket.create_connection, (backend, PORT), 5, (address, 0))
+        ).close()
     assert two.status()["warnings"] == []
 
 
@@ -155,6 +161,13 @@ def test_without_the_agent_only_local_services_are_less_preferred(rack: Rack) ->
     rack.wait(1)
     two.host.inside("ip", "route", "flush", "table", str(ANNOUNCE_TABLE))
     wait_for(lambda: FOUR in two.host.inside("ip", "route", "show", "table", "all"), "the route is repaired")
+
+
+@slow
+def test_flushed_rules_come_back(rack: Rack) -> None:
+    one = rack.nodes[0]
+    one.host.inside("nft", "flush", "ruleset")
+    wait_for(lambda: has_rules(one), "the rules are back", 90)
 
 
 @slow

@@ -227,6 +227,8 @@ class Services:
         if now >= self._refresh_at:
             self._refresh_at = now + _REFRESH_S
             self._announce(self._held(), forms=1)
+            if self._guarded:
+                self._rules.renew()
 
     def _reload(self, now: float) -> None:
         self._load_warning = ""

@@ -72,7 +72,9 @@ def _table(
         routed = f"{family} daddr {{ {', '.join(announced)} }}"
         forward += f"\n    {routed} jump unused"
         # In IPVS mode the address is local. IPVS has taken the packets for its ports before this priority.
-        local = f"chain input {{\n    type filter hook input priority 200\n    iif != lo {routed} jump unused\n  }}"
+        # The host's own connections to the Service then have the address as their source, so replies must pass.
+        rules = ("type filter hook input priority 200", "ct direction reply accept", f"iif != lo {routed} jump unused")
+        local = "\n    ".join(("chain input {", *rules)) + "\n  }"
     # The first chain runs between conntrack and DNAT. The second sees only packets that kube-proxy did not translate
     # or reject, which would be sent to the network again in search of the address.
     return f"""{table} {{ }}
@@ -123,6 +125,10 @@ class Rules:
 
     def want(self, script: str, forwarded: dict[bytes, bytes], timeout: float = _TIMEOUT_S) -> None:
         self._wanted, self._timeout = (script, forwarded), timeout
+
+    def renew(self) -> None:
+        """Make the next `step` run the script again, in case someone has flushed the ruleset."""
+        self._started = ("", self._started[1])
 
     def step(self, now: float) -> bool:
         """Reap nft, start it if other rules are wanted, and return whether `forwarded` changed."""

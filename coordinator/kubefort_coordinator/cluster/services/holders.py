@@ -40,7 +40,8 @@ def involved(coordinator: Coordinator) -> list[HostRecord]:
 class Report:
     """What one host says. If it is not `known`, the host is disconnected and may hold any of its addresses.
 
-    `exported` are the addresses that BIRD sends to a peer, or None if the host has not said.
+    `announced` are the addresses that BIRD sends to a peer and is not withdrawing, or `held` if BIRD has not said.
+    They stay announced while kubefort-vip does not respond.
     """
 
     name: str
@@ -50,18 +51,18 @@ class Report:
     unable: frozenset[str]
     conflicts: dict[str, str]
     silent_peers: tuple[str, ...]
-    exported: frozenset[str] | None
+    announced: frozenset[str]
 
     def holds(self, entry: ServiceAddress) -> bool:
-        heard = not entry.bgp or self.exported is None or entry.address in self.exported
-        return heard and entry.address in self.held
+        return entry.address in (self.announced if entry.bgp else self.held)
 
 
-def _exported(coordinator: Coordinator, name: str) -> frozenset[str] | None:
+def _exported(coordinator: Coordinator, name: str, *, leaving: bool) -> frozenset[str] | None:
     status = coordinator.sessions.session(name).status
     if status is None or status.bgp is None or (status.bgp.unknown and not status.bgp.sessions):
         return None
-    return frozenset(each.partition("/")[0] for each in status.bgp.announced)
+    prefixes = status.bgp.announced if leaving else (*status.bgp.normal, *status.bgp.reduced)
+    return frozenset(each.partition("/")[0] for each in prefixes)
 
 
 class Reports:
@@ -74,9 +75,10 @@ class Reports:
             status = status or ServiceAddressStatus()
             known = session.connections > 0 and session.status is not None
             lists = (frozenset(status.held), frozenset(status.draining), frozenset(status.unable))
-            exported = _exported(coordinator, host.name)
+            exported = _exported(coordinator, host.name, leaving=False) if known else None
+            announced = frozenset(status.held) if exported is None else exported
             self.by_node[host.address] = Report(
-                host.name, known, *lists, status.conflicts, status.silent_peers, exported
+                host.name, known, *lists, status.conflicts, status.silent_peers, announced
             )
 
     def of(self, *nodes: str) -> list[Report]:
@@ -92,7 +94,10 @@ class Reports:
 
     def may_use(self, node: str, address: str) -> bool:
         """Return whether a node may still hold an address or have connections to it."""
-        return any(not each.known or address in each.held or address in each.draining for each in self.of(node))
+        return any(
+            not each.known or address in each.held or address in each.draining or address in each.announced
+            for each in self.of(node)
+        )
 
 
 def is_settling(coordinator: Coordinator, address: str) -> bool:
@@ -200,7 +205,7 @@ def _unmoved(coordinator: Coordinator, host: HostRecord) -> str:
         return ""
     own = by_node(coordinator.records.service_addresses()).get(host.address, [])
     settings = coordinator.records.require_cluster().cluster.service_load_balancer
-    for address in sorted((_exported(coordinator, host.name) or set()) - {each.address for each in own}):
+    for address in sorted((_exported(coordinator, host.name, leaving=True) or set()) - {each.address for each in own}):
         if in_pool(settings, address):
             return f"{host.name} to withdraw {address}"
     if not own:

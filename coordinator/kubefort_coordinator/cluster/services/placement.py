@@ -176,8 +176,9 @@ def spread(members: Sequence[Member], demands: Sequence[Demand]) -> dict[str, tu
             elif len({each.rack for each in chosen}) < ENOUGH:
                 others = [each for each in tier.offer(demand) if each.rack != chosen[0].rack][:ENOUGH]
                 chosen = chosen[: MAX_ANNOUNCERS - len(others)] + others
-        nodes = _with_unready([each.address for each in chosen], demand, by_address)[:MAX_ANNOUNCERS]
-        found[demand.address] = tuple(sorted(nodes))
+        # Every announcer gets traffic, so a node that is not Ready cannot stay as a backup.
+        nodes = [each.address for each in chosen] or _with_unready((), demand, by_address)
+        found[demand.address] = tuple(sorted(nodes[:MAX_ANNOUNCERS]))
     return found
 
 

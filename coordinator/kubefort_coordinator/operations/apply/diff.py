@@ -81,7 +81,11 @@ def changes(
 
     Raises InvalidInput that lists every setting that cannot be changed.
     """
-    errors = [*_immutable_errors(cluster, file, named), *_host_errors(members, file)]
+    errors = [
+        *_immutable_errors(cluster, file, named),
+        *_host_errors(members, file),
+        *_pool_errors(cluster, file, named),
+    ]
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
@@ -117,6 +121,15 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
             yield f"hosts: {entry.name} has not joined the cluster yet: {command}"
         elif host.role != entry.role:
             yield f"hosts: {entry.name} is a {host.role}: to change its role, run `kfctl reset {entry.name}` and rejoin"
+
+
+def _pool_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:
+    """Yield an error for each BGP pool that stays, but loses the last peer of one of its IP families."""
+    old, new = ({":" in peer.address for peer in each.peers} if each else set() for each in (cluster.bgp, file.bgp))
+    settings = (file if "serviceLoadBalancer" in named else cluster).service_load_balancer
+    for pool in settings.pools if settings and "bgp" in named else ():
+        for ipv6 in {":" in each for each in pool.addresses} & (old - new) if pool.mode == "bgp" else ():
+            yield f"bgp: the pool {pool.name} needs an IPv{6 if ipv6 else 4} peer: keep one, or remove the pool too"
 
 
 def _addresses(

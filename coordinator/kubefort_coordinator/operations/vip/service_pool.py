@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import network_of
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.removed_flags import in_version
-from kubefort.model.service_addresses import POOL_ANNOTATION, pool_of
+from kubefort.model.service_addresses import POOL_ANNOTATION, parse_range, pool_of
 from msgspec.structs import replace
 
+from kubefort_coordinator.cluster import host_addresses
 from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
@@ -69,14 +72,24 @@ def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple
         old, new = pool_of(settings, each.address), pool_of(arguments.pool, each.address)
         if new is None:
             what = "lose their addresses and open connections"
-        elif old is not None and old.name != new.name:
-            what = f"lose their addresses if their annotation {POOL_ANNOTATION} names another pool than {new.name}"
         elif each.bgp != (new.mode == "bgp"):
             what = "are unreachable for some seconds and lose their open connections"
+        elif old is not None and old.name != new.name:
+            what = f"may lose their addresses if their annotation {POOL_ANNOTATION} names another pool than {new.name}"
         else:
             continue
         found.setdefault(what, []).extend(f"{service} ({each.address})" for service in each.services)
-    return tuple(f"these Services {what}: {format_names(names)}" for what, names in found.items())
+    affected = (f"these Services {what}: {format_names(names)}" for what, names in found.items())
+    return (*affected, *_on_link(arguments, coordinator))
+
+
+def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Iterator[str]:
+    ranges = arguments.pool.ranges("bgp") if arguments.pool else ()
+    facts = {host.address: host_addresses.reported(coordinator, host.name) for host in coordinator.records.hosts()}
+    networks = {network_of(address, each.networks) for address, each in facts.items() if each and ranges} - {""}
+    for text in ranges:
+        if network := network_of(str(parse_range(text).first), networks):
+            yield f"clients in {network} cannot reach {text}: no node answers ARP for the addresses of a BGP pool"
 
 
 OPERATION_TYPE = OperationType(

@@ -12,11 +12,12 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from kubefort.errors import InvalidInput
 from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.health import Reason
 from kubefort.model.operation import ApplyArguments, ServicePoolArguments
 from kubefort.model.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
-from kubefort.model.status import BgpStatus
+from kubefort.model.status import BgpStatus, NodeStatus
 from kubefort_coordinator.clients.kubernetes.services import Endpoints, NodeState, Service, service_of
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.cluster.services.allocation import allocate
@@ -118,11 +119,12 @@ def test_control_planes_announce_only_if_the_workers_could_fail_together() -> No
     assert announcers(planes + fleet(20), chosen) == chosen
 
 
-def test_nodes_in_doubt_keep_announcing_but_get_nothing_new() -> None:
+def test_a_silent_node_keeps_announcing_and_one_that_is_not_ready_only_if_no_other_can() -> None:
     well, silent, unready = fleet(3)
     members = [well, replace(silent, steady=False), replace(unready, ready=False)]
     assert announcers(members) == ("0-0",)
-    assert announcers(members, ("0-1", "0-2")) == ("0-0", "0-1", "0-2")
+    assert announcers(members, ("0-1", "0-2")) == ("0-0", "0-1")
+    assert announcers(members[2:], ("0-2",)) == ("0-2",)
 
 
 def run_pass(coordinator: Coordinator, *pods: str, pool: str = "public") -> None:
@@ -233,6 +235,34 @@ def test_an_address_needs_one_announcer_that_a_peer_hears(coordinator: Coordinat
         assert [each.reason for each in holders.faults(coordinator)] == reasons
     (row,) = holders.overview(coordinator)
     assert (row.holders, row.pool, row.bgp) == (("w1", "w2"), "public", True)
+
+
+def test_an_address_stays_announced_while_kubefort_vip_does_not_respond(coordinator: Coordinator) -> None:
+    run_pass(coordinator)
+    for name in NODES:
+        exports(coordinator, name, f"{PUBLIC}/32")
+    coordinator.sessions.session("w3").connections = 0
+    assert [*holders.faults(coordinator)] == []
+    assert holders.overview(coordinator)[0].holders == ("w1", "w2")
+
+
+def test_apply_refuses_to_remove_the_last_peer_of_a_pool_that_stays(coordinator: Coordinator) -> None:
+    def plan(settings: str) -> list[str]:
+        content = f"apiVersion: kubefort.dev/v1\nkind: Cluster\n{settings}".encode()
+        return [name for name, _ in planner.plan(ApplyArguments(content=content, name="f"), coordinator).operations]
+
+    for settings in ("bgp: null", "bgp: {localAS: 65010, peers: [{address: 10.0.1.1, as: 1}]}"):
+        with pytest.raises(InvalidInput, match="public"):
+            plan(settings)
+    assert plan("bgp: null\nserviceLoadBalancer: null") == ["service-pool", "configure"]
+
+
+def test_a_bgp_pool_in_a_subnet_of_the_hosts_gets_a_warning(coordinator: Coordinator) -> None:
+    facts = coordinator.records.require_host("w1").facts
+    facts = msgspec.structs.replace(facts, addresses=(NODES["w1"],), networks=("192.0.2.0/24",))
+    coordinator.sessions.status("w1", NodeStatus(1, True, facts))
+    on_link = ServiceLoadBalancer(pools=(AddressPool("spare", (SPARE,), "bgp"),))
+    assert [len(service_pool.warnings(ServicePoolArguments(each), coordinator)) for each in (POOLS, on_link)] == [0, 1]
 
 
 def test_pool_changes_its_mode_after_a_warning(coordinator: Coordinator) -> None:
