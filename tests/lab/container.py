@@ -122,10 +122,11 @@ class ContainerHost(Host):
     def _set_cable(self, plugged: bool) -> None:
         network.set_cable(self.cable(), plugged)
 
-    def allow_realtime(self, unit: str) -> None:
-        """Allow a systemd service on the host to use real-time scheduling from its next start."""
+    def allow_realtime(self, *units: str) -> None:
+        """Allow systemd services on the host to use real-time scheduling from their next start."""
         if realtime.grant():
-            self.write(*realtime.drop_in(unit))
+            for path, content in realtime.drop_ins(*units):
+                self.write(path, content)
             self.run("sync")
             self.run("systemctl", "daemon-reload")
 

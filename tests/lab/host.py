@@ -101,8 +101,8 @@ class Host(ABC):
         """Return the name of the interface that is the machine's end of this host's cable."""
 
     @abstractmethod
-    def allow_realtime(self, unit: str) -> None:
-        """Allow a systemd service on the host to use real-time scheduling from its next start."""
+    def allow_realtime(self, *units: str) -> None:
+        """Allow systemd services on the host to use real-time scheduling from their next start."""
 
     @abstractmethod
     def login_command(self, terminal: bool) -> list[str]:

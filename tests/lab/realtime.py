@@ -6,11 +6,12 @@ kernels need no setup.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 CPU = Path("/sys/fs/cgroup/cpu")
 BUDGET = "cpu.rt_runtime_us"
-ALL_HOSTS, EACH_HOST = 900_000, 100_000
+ALL_HOSTS, FIRST_UNIT, OTHER_UNIT = 900_000, 100_000, 50_000
 """Real-time budgets, in microseconds per second."""
 
 
@@ -23,9 +24,11 @@ def grant() -> bool:
     return True
 
 
-def drop_in(unit: str) -> tuple[str, str]:
-    """Return the path and content of a drop-in that passes the host's budget to the unit at every start."""
-    groups = " ".join(f"{CPU}{below}/{BUDGET}" for below in ("", "/system.slice", f"/system.slice/{unit}"))
-    command = f"for group in {groups}; do echo {EACH_HOST} >$group; done"
-    directory = f"/usr/local/lib/systemd/system/{unit}.d"
-    return f"{directory}/realtime.conf", f"[Service]\nExecStartPre=+-/bin/sh -c '{command}'\n"
+def drop_ins(first: str, *others: str) -> Iterator[tuple[str, str]]:
+    """Yield the path and content of a drop-in for each unit, which passes it its budget at every start."""
+    budgets = {first: FIRST_UNIT} | dict.fromkeys(others, OTHER_UNIT)
+    for unit, own in budgets.items():
+        groups = dict.fromkeys(("", "/system.slice"), sum(budgets.values())) | {f"/system.slice/{unit}": own}
+        command = "; ".join(f"echo {budget} >{CPU}{below}/{BUDGET}" for below, budget in groups.items())
+        directory = f"/usr/local/lib/systemd/system/{unit}.d"
+        yield f"{directory}/realtime.conf", f"[Service]\nExecStartPre=+-/bin/sh -c '{command}'\n"

@@ -97,7 +97,7 @@ class VirtualMachine(Host):
             self._file(suffix).unlink(missing_ok=True)
         self._socket("qmp").unlink(missing_ok=True)
 
-    def allow_realtime(self, unit: str) -> None:
+    def allow_realtime(self, *units: str) -> None:
         """Do nothing: a host with its own kernel has the whole real-time budget."""
 
     # -- commands

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from kubefort.errors import KubefortError
+from kubefort.model.bgp import peers_of
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.document import encode
 from kubefort.model.service_addresses import ServiceAddress
@@ -22,6 +23,7 @@ from kubefort_coordinator.desired import key_versions, version_overrides
 from kubefort_coordinator.desired.render import (
     artifacts_for,
     bootstrap_sample,
+    cluster_of,
     next_spec,
     node_of,
     peer_of,
@@ -67,8 +69,8 @@ _ANONYMOUS = {
     "observed_generation": 0,
     "restored_generation": 0,
 }
-"""The HostRecord fields that affect at most `node` in a worker's spec. Workers that differ only in these are rendered
-once."""
+"""The HostRecord fields that affect at most `node` and the BGP peers in a worker's spec. Workers with the same peers that
+differ only in these are rendered once."""
 
 
 class Publisher:
@@ -198,7 +200,9 @@ class Publisher:
         changed = []
         for host in hosts:
             published = self._records.spec(host.name)
-            key = encode(host if host.name in listed else msgspec.structs.replace(host, **_ANONYMOUS))
+            anonymous = host if host.name in listed else msgspec.structs.replace(host, **_ANONYMOUS)
+            has_bgp = record.cluster.bgp is not None or "bgp" in host.fields
+            key = encode((anonymous, peers_of(cluster_of(record.cluster, host).bgp, host) if has_bgp else ()))
             if key not in alike:
                 artifacts = self.artifacts(version_of(record, host), host)
                 upcoming = self.artifacts(host.node_upgrade.version, host) if host.node_upgrade else ()

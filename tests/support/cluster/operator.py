@@ -80,7 +80,7 @@ class Operator:
 
     def install_on(self, host: Host) -> None:
         chosen = package()
-        host.allow_realtime("kubefort-vip.service")
+        host.allow_realtime("kubefort-vip.service", *(["kubefort-bird.service"] if "bgp" in self.settings else []))
         host.put(chosen, f"/root/{chosen.name}")
         host.run("dpkg", "--install", f"/root/{chosen.name}", timeout=180)
 

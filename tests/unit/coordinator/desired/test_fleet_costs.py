@@ -11,6 +11,7 @@ from unittest import mock
 import msgspec
 import pytest
 from kubefort.errors import Refused
+from kubefort.model.bgp import Bgp, BgpPeer, peers_of
 from kubefort.model.cluster import Cluster, Role
 from kubefort.model.routes import RouteTable, decode_update, updated
 from kubefort.model.status import Facts, NodeStatus
@@ -89,6 +90,25 @@ def test_change_for_all_hosts_is_rendered_and_stored_once_for_the_workers(tmp_pa
         assert (last.generation, last.cluster.domain, last.node.pod_cidrs) == (2, "example.org", ("10.1.243.0/24",))
         assert first.cluster is last.cluster
         assert Records(records.store).spec("h499") == last
+
+
+def test_workers_share_a_rendering_only_if_they_have_the_same_bgp_peers(tmp_path: Path) -> None:
+    by_label, by_name = BgpPeer("172.16.9.1", 1, host_selector={"rack": "a"}), BgpPeer("172.16.9.2", 2, hosts=("h5",))
+    with fleet(tmp_path, 20) as coordinator:
+        for name in ("h3", "h4"):
+            coordinator.publisher.update_host(name, labels={"rack": "a", "name": name})
+        with counting(coordinator) as counts:
+            coordinator.publisher.update_cluster(
+                cluster=msgspec.structs.replace(CLUSTER, bgp=Bgp(65010, (by_label, by_name)))
+            )
+        specs = [coordinator.publisher.spec(f"h{index}") for index in range(3, 7)]
+        assert [[peer.remote_as for peer in peers_of(each.cluster.bgp, each.node)] for each in specs] == [
+            [1],
+            [1],
+            [2],
+            [],
+        ]
+        assert counts["renders"] == 3 + 3
 
 
 def test_rollback_leaves_no_trace_in_hosts_specs_or_routes(tmp_path: Path) -> None:
