@@ -92,7 +92,7 @@ def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
         peers=tuple(canonical(node.address) for node in spec.control_planes() if node.name != spec.node.name),
         interfaces=tuple(sorted({name for names in on_subnets_of(neighbours, root) for name in names})),
         health=vip_health(spec),
-        leaving=spec.vip_leaving,
+        leaving=spec.vip_leaving and len(spec.control_planes()) > 1,
     )
 
 

@@ -22,8 +22,10 @@ LISTEN_S = 1.3
 async def virtual_ip(host: Host, spec: NodeSpec) -> list[Check]:
     """Listen for VRRP advertisements and probe the address (VirtualIP). The probe is not repeated once it passes."""
     vip = spec.cluster.vip
-    if vip is None or not spec.is_control_plane:
+    if vip is None:
         return []
+    if not spec.is_control_plane:
+        return inside_subnets(host, vip) if vip.mode == "bgp" else []
     # The members of a running cluster hold the address, and monitor it.
     return await _check(host, spec, vip, held=len(spec.control_planes()) > 1, own=False)
 

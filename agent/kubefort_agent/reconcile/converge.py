@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable, describe, describe_bug
 from kubefort.kubeadm.names import BALANCERS
-from kubefort.model import reasons
+from kubefort.model import bgp, reasons, vip_services
 from kubefort.model.status import Pending
 from kubefort.model.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
@@ -22,12 +22,13 @@ from kubefort.system.process import CommandFailed
 
 from kubefort_agent.host import Host, cleanup, etcdcopies
 from kubefort_agent.reconcile.ledger import Entry, Ledger
-from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, PodRoutes, Resource
+from kubefort_agent.resources import Binary, CertificateFiles, EtcdData, Image, Kubeconfig, PodRoutes, Resource, Unit
 from kubefort_agent.resources.base import ResourceError
 from kubefort_agent.resources.smoke_test import SmokeTest
 from kubefort_agent.resources.undo import WipeCluster
 from kubefort_agent.runmodes import RUN_MODES
-from kubefort_agent.vip.client import ask
+from kubefort_agent.vip.client import ask, leave_services
+from kubefort_agent.vip.services.announcer import WITHDRAW_S
 
 CONCURRENT_KINDS: tuple[tuple[type[object], ...], ...] = (
     (Image,),
@@ -43,6 +44,9 @@ MAX_CONCURRENT = 2
 
 SERVING = frozenset(mode.key(name) for mode in RUN_MODES.values() for name in ("kube-apiserver", "etcd", *BALANCERS))
 """Keys of the resources that serve clients of the virtual IP. Applying one of them may restart it."""
+
+BIRD = Unit(bgp.UNIT, "").key
+"""Applying it may restart BIRD, which withdraws all addresses at once."""
 
 CLUSTER = "cluster"
 """The ledger's first entry, and so the last to be undone: what the cluster leaves on a host apart from resources."""
@@ -228,6 +232,8 @@ async def _apply(host: Host, resource: Resource, gate: asyncio.Semaphore, progre
         if resource.key in SERVING:
             with contextlib.suppress(Unavailable):  # kubefort-vip is not running on this host
                 await ask(VipRequest(command="move"), host.path(SOCKET_PATH), timeout=3.0)
+        if resource.key == BIRD and await leave_services(host.path(vip_services.SOCKET_PATH), 2 * WITHDRAW_S):
+            await asyncio.sleep(WITHDRAW_S)
         await resource.apply(host)
         host.check_cache.pop(resource.key, None)
     return _pending(host, resource, await resource.diff(host))

@@ -11,6 +11,7 @@ from typing import Literal, TypeVar
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import VIP
+from kubefort.model import vip_services
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import SOCKET_PATH, VipEvent, VipRequest
 from kubefort.system import log
@@ -56,18 +57,24 @@ async def read_status(grace: GracePeriods) -> dict[str, object] | None:
     return None if grace.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
 
 
-async def leave_before_shutdown(socket: Path = SOCKET_PATH) -> None:
+async def leave_before_shutdown(spec: Callable[[], NodeSpec | None], run_dir: Path = SOCKET_PATH.parent) -> None:
     """Make the routers prefer other hosts as soon as a shutdown begins. Runs until cancelled.
 
-    The kubelet stops the API server's pod before systemd stops kubefort-vip.
+    The kubelet stops the pods, and the API server's, before systemd stops kubefort-vip.
     """
     while True:
         try:
             await boot.wait_for_shutdown()
-            await client.ask(VipRequest(command="move", hold_s=SHUTDOWN_HOLD_S), socket)
+            await client.leave_services(run_dir / vip_services.SOCKET_PATH.name, SHUTDOWN_HOLD_S)
+            if (current := spec()) is not None and current.vips and not current.runs_vrrp:
+                await client.ask(VipRequest(command="move", hold_s=SHUTDOWN_HOLD_S), run_dir / SOCKET_PATH.name)
         except KubefortError as error:
             log.get("vip").warning("cannot lower the BGP preference before a shutdown", error=error.message)
             await asyncio.sleep(SHUTDOWN_HOLD_S)
+
+
+def _announces(spec: NodeSpec) -> bool:
+    return any(each.mode == "bgp" for each in spec.vips) or any(each.bgp for each in spec.service_addresses)
 
 
 class VipWatch:
@@ -83,8 +90,8 @@ class VipWatch:
         try:
             while True:
                 spec = self._spec()
-                if spec is not None and spec.vips and not spec.runs_vrrp:
-                    leaving = leaving or asyncio.create_task(leave_before_shutdown())
+                if spec is not None and _announces(spec):
+                    leaving = leaving or asyncio.create_task(leave_before_shutdown(self._spec))
                 elif leaving is not None:
                     leaving.cancel()
                     leaving = None

@@ -26,6 +26,14 @@ async def ask(request: VipRequest, path: Path = SOCKET_PATH, timeout: float = 10
         ) from error
 
 
+async def leave_services(path: Path, hold_s: float) -> bool:
+    """Announce the Service addresses of BGP pools as LEAVING for `hold_s` seconds. Return whether a reply arrived."""
+    try:
+        return bool(await within(1.0, _exchange(VipRequest(command="move", hold_s=hold_s), path)))
+    except (OSError, ValueError, TimeoutError):
+        return False
+
+
 async def status(path: Path = SOCKET_PATH) -> dict[str, object]:
     """Return the status document, or {} if kubefort-vip is not running or the document cannot be encoded again.
 

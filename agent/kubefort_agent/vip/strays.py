@@ -27,7 +27,7 @@ def ruleset(config: AnycastFile) -> str:
     ip, kind = ("ip6", "ipv6_addr") if ":" in address else ("ip", "ipv4_addr")
     flow, keys = f"{ip} saddr . tcp sport", f"type {kind} . inet_service; size 65535; flags dynamic,timeout"
     # `socket wildcard 1` matches if the packet would go to the listener. `socket transparent 0` matches if there is any
-    # socket, also one that is half open.
+    # socket, also one that is half open. A host without the address forwards its pods' packets, which are no strays.
     copies = "\n    ".join(f"{ip} daddr set {peer} dup to {peer}" for peer in config.peers)
     return f"""{NO_RULES}table {ip} {TABLE} {{
   set seen {{ {keys}; timeout 10s; }}
@@ -38,6 +38,7 @@ def ruleset(config: AnycastFile) -> str:
     {ip} daddr {address} tcp dport {port} tcp flags & syn == 0 iif != lo socket wildcard 1 goto stray
   }}
   chain stray {{
+    fib daddr type != local accept
     {flow} != @seen add @seen {{ {flow} }} add @grace {{ {flow} }}
     {flow} != @grace update @seen {{ {flow} }} accept
     {ip} dscp set {FORWARDED_DSCP}

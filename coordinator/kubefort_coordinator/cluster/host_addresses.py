@@ -132,7 +132,7 @@ def check(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluste
     problems = chain(
         invalid,
         _conflicts(coordinator, moved, cluster, after),
-        _split_control_plane(coordinator, moved, cluster, skipped),
+        split_control_plane(coordinator, moved, cluster, skipped),
         _unreachable(coordinator, moved, cluster),
     )
     if problem := next(problems, ""):
@@ -193,7 +193,7 @@ def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster:
             )
 
 
-def _split_control_plane(
+def split_control_plane(
     coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster, skipped: Sequence[str]
 ) -> Iterator[str]:
     """Yield the addresses that take a control-plane host off the subnet on which the others hold the virtual IP."""

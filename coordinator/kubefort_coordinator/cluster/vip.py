@@ -7,6 +7,7 @@ from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
 
+from kubefort_coordinator.cluster.bgp_peers import not_established
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HostRecord
 
@@ -50,9 +51,15 @@ def not_serving(coordinator: Coordinator) -> str:
         held += [host.name] if status.holder else []
         reason = f"{host.name}: {status.reason}"
     if record.announces_vip:
-        blockers = [not_announcing(coordinator, host.name) for host in coordinator.hosts.control_planes("node")]
-        return f"a host to announce the virtual IP ({blockers[0]})" if blockers and all(blockers) else ""
+        return unannounced(coordinator)
     return "" if len(held) == 1 else f"one host to hold the virtual IP ({' and '.join(held) or reason})"
+
+
+def unannounced(coordinator: Coordinator) -> str:
+    """Return what to wait for if the virtual IP is for BGP and no host announces it, or ""."""
+    hosts = coordinator.hosts.control_planes("node") if coordinator.records.require_cluster().announces_vip else ()
+    blockers = [not_announcing(coordinator, host.name) for host in hosts]
+    return f"a host to announce the virtual IP ({blockers[0]})" if blockers and all(blockers) else ""
 
 
 def exports(coordinator: Coordinator, name: str) -> bool:
@@ -67,7 +74,10 @@ def not_announcing(coordinator: Coordinator, name: str) -> str:
         return f"kubefort-vip on {name} does not respond"
     if status.preference != "normal" or not status.health.healthy:
         return f"{name}: {status.health.reason if status.preference == 'normal' else status.reason}"
-    return "" if exports(coordinator, name) else f"{name} has no BGP session that carries the virtual IP"
+    if exports(coordinator, name):
+        return ""
+    session = not_established(coordinator, name)
+    return f"{session} is not established" if session else f"{name} has no BGP session that carries the virtual IP"
 
 
 def blocker(coordinator: Coordinator, name: str) -> str:

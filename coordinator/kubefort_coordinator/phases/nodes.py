@@ -12,6 +12,7 @@ from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.health.network import lacks_plugin
+from kubefort_coordinator.cluster.vip import unannounced
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import labelled_node_of, reaches
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
@@ -102,7 +103,8 @@ class RegisterNodes(Phase):
         cluster = coordinator.records.require_cluster().cluster
         current = await kubernetes.get("Node", host.name)
         if current is None:
-            return not_converged(coordinator, host.name) or f"the kubelet on {host.name} to register"
+            wait = not_converged(coordinator, host.name) or unannounced(coordinator)
+            return wait or f"the kubelet on {host.name} to register"
         status = coordinator.sessions.session(host.name).status
         node, own = labelled_node_of(cluster, host), coordinator.publisher.spec(host.name).cluster
         patch = node_patch(current, node, own, status, registering=not self.keep_taints)

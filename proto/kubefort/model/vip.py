@@ -360,7 +360,8 @@ class VipRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         release: Release the address and do not take it back for `hold_s` seconds.
         leave: Release the address and leave the group, after the configuration file was removed.
 
-    With BGP, "move" only lowers the preference for `hold_s` seconds, and "take" and "release" fail.
+    With BGP, "move" only lowers the preference for `hold_s` seconds, and "take" and "release" fail. The socket for
+    Service addresses accepts only "status" and, for BGP pools, such a "move".
     """
 
     command: Literal["status", "move", "take", "release", "leave"]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -14,7 +16,10 @@ from typing import Any
 import pytest
 from kubefort.model import vip
 from kubefort.model.bgp import Bgp
+from kubefort.model.cluster import Cluster, VirtualIP
+from kubefort.model.spec import NodeSpec
 from kubefort.system import files
+from kubefort_agent.reconcile.vipwatch import leave_before_shutdown
 from kubefort_agent.vip.anycast import clean
 from kubefort_agent.vip.strays import TABLE
 
@@ -250,3 +255,61 @@ def test_the_host_repairs_the_address_and_its_route_and_answers_no_arp(site: Sit
     site.client.ip(f"route add {ADDRESS}/32 dev eth0")
     with pytest.raises(OSError, match="Errno 113"):  # EHOSTUNREACH: nobody answered
         site.connect()
+
+
+@pytest.mark.slow
+def test_a_restarted_bird_announces_the_address_again_with_its_preference(site: Site) -> None:
+    one, two = site.start(2)
+    two.ask("move")
+    for host in (two, one):
+        host.signal_daemon(signal.SIGKILL)
+        wait_for(lambda: len(site.router.paths(site.prefix)) == 1, "the session to end")
+        assert ask(site.connect()) != host.number
+        host.bird(Bgp(65010, (site.router.peer(),)))
+        wait_for(lambda: len(site.router.paths(site.prefix)) == 2, "the session to return")
+        site.wait_used(one)
+
+
+@pytest.mark.slow
+def test_a_host_that_has_withdrawn_forwards_the_connections_of_its_pods(site: Site) -> None:
+    one, two = site.start(2)
+    one.inside("sysctl", "-qw", "net.ipv4.ip_forward=1")
+    site.write(one, leaving=True)
+    wait_preference(one, "")
+    site.client.inside("sysctl", "-qw", "net.ipv4.conf.all.accept_redirects=0", "net.ipv4.conf.eth0.accept_redirects=0")
+    site.client.ip(f"route add {ADDRESS} via {one.address}")
+    assert ask(site.connect()) == two.number
+    assert site.client.address not in one.inside("nft", "list", "set", "ip", TABLE, "seen")
+
+
+@pytest.mark.slow
+async def test_the_shutdown_signal_of_logind_makes_the_host_leave(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bus and busctl are real, and dbus-send stands in for logind."""
+    one, two = await asyncio.to_thread(site.start, 2)
+    path = one.directory / "bus"
+    one.spawn("dbus-daemon", "--session", "--nofork", f"--address=unix:path={path}")
+    wait_for(path.exists, "dbus-daemon")
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={path}")
+
+    def preference_after(*options: str, begins: str = "true") -> str:
+        member = "org.freedesktop.login1.Manager.PrepareForShutdown"
+        subprocess.run(
+            ("dbus-send", "--system", *options, "/org/freedesktop/login1", member, f"boolean:{begins}"), check=True
+        )
+        time.sleep(0.1)
+        return str(one.status()["preference"])
+
+    def announce() -> None:
+        logind = "--sender=org.freedesktop.login1"
+        for _ in range(5):  # a signal from another sender, and one for a cancelled shutdown
+            assert preference_after() == preference_after(logind, begins="false") == "normal"
+        wait_for(lambda: preference_after(logind) == "leaving", "the signal to arrive")
+        site.wait_used(two)
+
+    spec = NodeSpec(1, Cluster("v1.36.2", vip=VirtualIP(ADDRESS, mode="bgp")), one.node(), "node")
+    watching = asyncio.create_task(leave_before_shutdown(lambda: spec, one.run_dir))
+    try:
+        await asyncio.to_thread(announce)
+    finally:
+        watching.cancel()
+        await asyncio.gather(watching, return_exceptions=True)

@@ -13,8 +13,10 @@ from typing import Any
 
 import pytest
 from kubefort.model.bgp import ANNOUNCE_TABLE, Bgp, Preference
+from kubefort.model.vip_services import SOCKET_PATH
 from kubefort_agent.host import Host
 from kubefort_agent.resources.undo import WithdrawServiceAddresses
+from kubefort_agent.vip.client import leave_services
 
 from tests.support.bgp.fabric import Fabric
 from tests.support.netns.hosts import wait_for
@@ -128,6 +130,15 @@ def test_restart_and_crash_keep_the_routes_and_connections(rack: Rack) -> None:
         assert node.held() == {*PREFIXES}
     assert json.loads(running.communicate("\n", timeout=30)[0])["errors"] == []
     assert [node.host.logs().count("announcing Service addresses") for node in rack.nodes] == [1, 1]
+
+
+@slow
+def test_the_agent_makes_a_node_the_last_resort_for_a_time(rack: Rack) -> None:
+    one = rack.nodes[0]
+    assert asyncio.run(leave_services(one.host.run_dir / SOCKET_PATH.name, 3.0))
+    rack.wait(1)
+    assert metrics(one) == {LEAVING}
+    rack.wait(0, 1)
 
 
 @slow

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from kubefort.model.bgp import AddressMode
-from kubefort.model.cluster import Cluster, VirtualIP
+from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, Role, VirtualIP
 from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
 
@@ -34,11 +34,12 @@ def check(
     member: Host | None = None,
     to: VirtualIP | None = None,
     mode: AddressMode = "layer2",
+    role: Role = CONTROL_PLANE,
 ) -> dict[str, str]:
     ipv6 = ":" in address
 
     def node(one: Host) -> Node:
-        return Node(f"n{one.number}", one.address6 if ipv6 else one.address, "control-plane")
+        return Node(f"n{one.number}", one.address6 if ipv6 else one.address, role)
 
     cluster = Cluster("v1.36.2", vip=VirtualIP(address, mode=mode))
     spec = NodeSpec(1, cluster, node(host), "enrolled", peers=(node(member),) if member else ())
@@ -79,7 +80,8 @@ def test_a_layer_2_address_needs_one_subnet_and_an_address_for_bgp_must_be_outsi
     for to in (None, VirtualIP("10.99.0.101", "eth0")):  # a join, and `kfctl apply`
         assert set(check(host, member=far, to=to)) == {"VirtualIP-Subnet"}
     assert check(host, "192.0.2.10", member=far, mode="bgp") == {}
-    assert set(check(host, mode="bgp")) == {"VirtualIP-Subnet"}
+    for role in (CONTROL_PLANE, WORKER):
+        assert set(check(host, mode="bgp", role=role)) == {"VirtualIP-Subnet"}
 
 
 def test_a_member_checks_the_next_virtual_ip_while_it_holds_the_current_one(lab: Lab) -> None:

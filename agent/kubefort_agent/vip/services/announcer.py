@@ -35,6 +35,7 @@ class Announcer:
         self._wanted = dict(self.routes)
         self._leaving_since: dict[str, float] = {}
         self._unsure_until: dict[str, float] = {}
+        self._hold_until = 0.0
         self.deadline = _NEVER
         self.warning = ""
 
@@ -48,10 +49,15 @@ class Announcer:
                 usual = Preference.REDUCED if each.local and not fresh else Preference.NORMAL
                 self._wanted[each.address] = Preference.LEAVING if each.leaving else usual
 
+    def hold(self, until: float) -> None:
+        """Announce every address as LEAVING until then. Routers keep using this node only if there is no other."""
+        self._hold_until, self.deadline = until, 0.0
+
     def step(self, now: float, *, guarded: bool) -> None:
         """Write the routes. New ones wait until the host is `guarded`: it refuses the ports that no Service has."""
-        routes, times = dict[str, Preference](), [now + _REPAIR_S]
-        for address, preference in self._wanted.items():
+        routes, times = dict[str, Preference](), [now + _REPAIR_S, self._hold_until]
+        for address, wanted in self._wanted.items():
+            preference = Preference.LEAVING if now < self._hold_until else wanted
             until = self._unsure_until.get(address, _NEVER)
             if guarded or address in self.routes:
                 routes[address] = max(preference, Preference.REDUCED) if now >= until else preference

@@ -356,7 +356,9 @@ class Services:
             rejected=self._group.rejected,
             warnings=tuple(filter(None, warnings)),
         )
-        client.reply(ServicesReply(ok=request.command == "status", status=status))
+        if request.command == "move":
+            self._announcer.hold(now + (request.hold_s or 0.0))
+        client.reply(ServicesReply(ok=request.command in ("status", "move"), status=status))
 
 
 def _texts(entries: Iterable[Entry]) -> tuple[str, ...]:

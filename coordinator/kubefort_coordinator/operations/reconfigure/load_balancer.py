@@ -15,6 +15,7 @@ import socket
 import ssl
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import ClassVar, Literal
 
 import msgspec
@@ -35,6 +36,7 @@ from kubefort_coordinator.clients.kubernetes.workloads import rollout_status
 from kubefort_coordinator.cluster import bgp_peers, preflight, vip
 from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.cluster.health import host_health
+from kubefort_coordinator.cluster.host_addresses import split_control_plane
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import (
     default_endpoint,
@@ -142,6 +144,8 @@ def _conflicts(coordinator: Coordinator, new: Cluster) -> Iterator[str]:
     old, members = coordinator.records.require_cluster().cluster, coordinator.hosts.members()
     if new.vip and (owners := [each.name for each in members if canonical(each.address) == canonical(new.vip.address)]):
         yield f"vip.address: {new.vip.address} is the address of host {owners[0]}; choose an unused address"
+    if old.vip is None:
+        yield from islice(split_control_plane(coordinator, coordinator.hosts.control_planes(), new, ()), 1)
     address, port = split_endpoint(new.endpoint)
     instead = f'set it to "" for {default_endpoint(new, members)}'
     if canonical(address) in _released(coordinator, new):

@@ -312,6 +312,22 @@ async def test_virtual_ip_moves_before_a_serving_component_restarts(
     assert len(asked) == 1
 
 
+async def test_service_addresses_leave_before_bird_restarts(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    applied: list[bool] = []
+
+    async def leave_services(path: Path, hold_s: float) -> bool:
+        applied.append(host.path("/etc/a").exists())
+        return False
+
+    @dataclass(frozen=True)
+    class Bird(File):
+        key: str = "unit kubefort-bird.service"
+
+    monkeypatch.setattr(converge, "leave_services", leave_services)
+    assert await Life(host, Wanted(file("other"), Bird(Path("/etc/a"), b""))).cycle(SPEC)
+    assert applied == [False]
+
+
 async def test_internal_error_is_reported_and_does_not_stop_the_loop(host: Host) -> None:
     life = Life(host, Wanted(file("a")))
     life.wanted.resources = lambda spec, facts: 1 / 0  # type: ignore[assignment,method-assign,return-value]

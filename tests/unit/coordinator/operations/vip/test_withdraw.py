@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import LoadBalancerArguments, VipMoveArguments, VipRotateKeyArguments
 from kubefort.model.status import BgpStatus, NodeStatus
@@ -76,3 +76,22 @@ async def test_what_needs_vrrp_is_refused_and_never_scheduled(anycast: Fleet) ->
         load_balancer.check(to_layer2, anycast.coordinator)
     anycast.now += 2 * scheduler.ROTATE_AFTER_S
     assert not scheduler.rotation_due(anycast.coordinator)
+
+
+async def test_a_layer_2_address_is_refused_at_once_for_hosts_on_several_subnets(anycast: Fleet) -> None:
+    coordinator = anycast.coordinator
+    coordinator.publisher.update_cluster(cluster=replace(anycast.record.cluster, vip=None, endpoint="api:6443"))
+    adding = LoadBalancerArguments("none", "none", vip=VirtualIP("192.0.2.100"))
+    load_balancer.check(adding, coordinator)
+    host = coordinator.records.require_host("cp1")
+    facts = replace(host.facts, addresses=(host.address,), networks=(f"{host.address}/32",))
+    coordinator.sessions.status("cp1", NodeStatus(coordinator.publisher.generation("cp1"), True, facts))
+    with pytest.raises(InvalidInput, match="no subnet of cp1"):
+        load_balancer.check(adding, coordinator)
+
+
+async def test_a_join_waits_for_an_announcement_only_if_there_is_none(anycast: Fleet) -> None:
+    for name in HOSTS:
+        assert vip.unannounced(anycast.coordinator) == ""
+        report(anycast, name, session=False)
+    assert "cp1" in vip.unannounced(anycast.coordinator)
