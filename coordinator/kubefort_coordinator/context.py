@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import StoreKind, VirtualIP
 from kubefort.model.health import HostHealth, Problem
 from kubefort.model.spec import Upgrade
@@ -101,7 +102,7 @@ class Coordinator:
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)
-        self.remote_checks: RemoteChecks[Upgrade | VirtualIP, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)
+        self.remote_checks: RemoteChecks[Upgrade | VirtualIP | Bgp, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)
         self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
         self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
             self.publisher.notifier

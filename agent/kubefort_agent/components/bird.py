@@ -16,12 +16,16 @@ from kubefort.model.bgp import Bgp, BgpPeer, Preference
 from kubefort.model.spec import Node
 
 from kubefort_agent.components.component import Context
+from kubefort_agent.host.routes import PROTOCOL
 from kubefort_agent.resources import RequiredBinary, Resource, Unit
 from kubefort_agent.resources.bird import BINARY, CONFIG, BirdConfig
 from kubefort_agent.resources.host_files import Insert
 
 ACCEPT_TABLE = bgp.ANNOUNCE_TABLE + 1
-ACCEPT_RULES = ("priority 32764 table main suppress_prefixlength 0", f"priority 32765 table {ACCEPT_TABLE}")
+ACCEPT_RULES = (
+    f"priority 32764 table main suppress_prefixlength 0 protocol {PROTOCOL}",  # wg-quick has the same rule
+    f"priority 32765 table {ACCEPT_TABLE} protocol {PROTOCOL}",
+)
 """Accepted routes come after the host's own routes, and before its default route. They are not in the main table,
 because there the idle BIRD that Debian's package starts would delete them."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -24,7 +25,7 @@ async def clashes(peers: Sequence[BgpPeer], own: Collection[int], root: Path) ->
         found = []
         with procfs(root):
             for each in psutil.net_connections("inet"):
-                if each.pid in own or not each.laddr:
+                if each.pid in (*own, os.getpid()) or not each.laddr:  # the agent probes a silent peer
                     continue
                 if each.status == psutil.CONN_NONE and each.laddr.port == BFD_PORT and uses_bfd:
                     message = f"{_name(each.pid)} already uses UDP port {BFD_PORT}, which BFD needs"

@@ -45,7 +45,8 @@ def _chains(local: bytes, subnets: Sequence[str]) -> dict[str, tuple[str, list[s
             "filter hook forward priority -10",
             [
                 # Masquerading would give a pod's or a Service client's packet the address of this host.
-                f"udp dport {PORT} {ip} daddr @hosts {from_host} accept",
+                # A pod of another host arrives with that host's address, so no Service may lead to the port.
+                f"udp dport {PORT} {ip} daddr @hosts {from_host} ct status & dnat == 0 accept",
                 f"udp dport {PORT} {ip} daddr @hosts drop",
                 # Pods keep their MTU, so that they need no restart when the cluster gains a subnet.
                 f'oifname "{DEVICE}" {clamp}',

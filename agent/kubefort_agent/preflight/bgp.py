@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 
 from kubefort.config.bgp import host_problems
-from kubefort.model.bgp import peers_of
+from kubefort.model.bgp import BgpPeer, peers_of
 from kubefort.model.cluster import HostEntry
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
@@ -21,12 +22,17 @@ OLDEST = (2, 0, 8)
 
 
 async def can_run(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check the host's peers, the binary, and that no routing daemon of the host's owner is in the way."""
+    """Check that the host has the peers that it needs, and can use them."""
     entry = HostEntry(spec.node.name, spec.node.role, labels=spec.node.labels)
     hint = "join with a token from `kfctl token create --label KEY=VALUE`, or add a peer with `kfctl apply`"
     checks = [Check("BGP", "error", str(each), hint) for each in host_problems(spec.cluster, entry)]
-    if not (peers := peers_of(spec.cluster.bgp, spec.node)):
-        return checks
+    return [*checks, *await can_use(host, peers_of(spec.cluster.bgp, spec.node))]
+
+
+async def can_use(host: Host, peers: Sequence[BgpPeer]) -> list[Check]:
+    """Check the binary, and that no routing daemon of the host's owner is in the way of sessions with `peers`."""
+    if not peers:
+        return []
     found = await routing_daemons.clashes(peers, own_processes(host), host.root)
     command = install(host, "bird", debian="bird2")
     if not os.access(host.path(BINARY), os.X_OK):
@@ -35,7 +41,7 @@ async def can_run(host: Host, spec: NodeSpec) -> list[Check]:
         version = re.search(r"\d+(\.\d+)+", (await run(str(host.path(BINARY)), "--version", timeout=10)).stderr)
         if version and tuple(map(int, version[0].split("."))) < OLDEST:
             found.append((f"found BIRD {version[0]}, expected {'.'.join(map(str, OLDEST))} or newer", command))
-    return [*checks, *(Check("BGP", "error", *each) for each in found)]
+    return [Check("BGP", "error", *each) for each in found]
 
 
 CHECKS = {"BGP": can_run}

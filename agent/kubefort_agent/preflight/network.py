@@ -66,6 +66,12 @@ async def pod_routes(host: Host, spec: NodeSpec) -> list[Check]:
     if not (remote := behind_gateway(dict.fromkeys((*names, *workers)), host.root)):
         return []
     # The tunnel carries both IP families between the advertise addresses.
+    if mixed := [node for node in others if (":" in node.address) != (":" in spec.node.address)]:
+        message = (
+            f"the advertise addresses {spec.node.address} and {mixed[0].address} ({mixed[0].name}) are of different "
+            "IP families, but the tunnel between subnets requires the same"
+        )
+        return [Check("PodRoutes", "error", message, "use an --advertise-address of the same IP family on all hosts")]
     needed = [each for each in remote if (":" in each) == (":" in spec.node.address)] or remote
     if missing := without_route(needed, host.root):
         found = ", ".join(f"{names[each]} ({each})" if each in names else each for each in missing[:5])

@@ -11,6 +11,7 @@ from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
 from kubefort.model import support
+from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec, Upgrade
@@ -113,13 +114,17 @@ class Agent:
             return support_files(query, self._root)
         return runmodes.log(self._require_spec(), query, self._root)
 
-    async def _check(self, preflight: Preflight, change: Upgrade | VirtualIP) -> tuple[Check, ...]:
+    async def _check(self, preflight: Preflight, change: Upgrade | VirtualIP | Bgp) -> tuple[Check, ...]:
         """Run preflight for a change on a separate Host: the reconciler's has caches and may be in mid-pass."""
         host, spec = Host(self._root), self._require_spec()
         if isinstance(change, VirtualIP):
             from kubefort_agent.preflight.virtualip import next_virtual_ip  # imported lazily to save memory
 
             return tuple(await next_virtual_ip(host, spec, change))
+        if isinstance(change, Bgp):
+            from kubefort_agent.preflight.bgp import can_use
+
+            return tuple(await can_use(host, change.peers))
         return await preflight(host, msgspec.structs.replace(spec, upgrade=change).upgraded)
 
     def _status_line(self) -> str:

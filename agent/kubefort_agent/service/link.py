@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import bounds
+from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.document import decode, encode
 from kubefort.model.health import HostHealth
@@ -103,7 +104,7 @@ class Link:
         refused: Called if a coordinator rejects the client certificate on disk.
         elsewhere: Returns the fallback addresses, at which a coordinator restored from a backup may run.
         hold: Holds back the API server's requests to etcd while the context is open.
-        check: Runs the preflight checks for another version or another virtual IP.
+        check: Runs the preflight checks for another version, virtual IP or BGP settings.
         health: Checks the host's health now.
         follow: Saves a new CA bundle and, if needed, a new key and client certificate.
         routes: Keeps the cluster's route table.
@@ -123,7 +124,7 @@ class Link:
         refused: Callable[[], None] = lambda: None,
         elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
         hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
-        check: Callable[[Upgrade | VirtualIP], Awaitable[tuple[Check, ...]]] | None = None,
+        check: Callable[[Upgrade | VirtualIP | Bgp], Awaitable[tuple[Check, ...]]] | None = None,
         health: Callable[[], Awaitable[HostHealth]] | None = None,
         follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
         routes: RouteReceiver | None = None,
@@ -280,9 +281,12 @@ class Link:
         elif message.HasField("checks") and self._check is not None:
             try:
                 asked, what = message.checks, "the preflight request"
-                found = await self._check(
-                    decode(asked.vip, VirtualIP, what) if asked.vip else decode(asked.upgrade, Upgrade, what)
-                )
+                if asked.vip:
+                    found = await self._check(decode(asked.vip, VirtualIP, what))
+                elif asked.bgp:
+                    found = await self._check(decode(asked.bgp, Bgp, what))
+                else:
+                    found = await self._check(decode(asked.upgrade, Upgrade, what))
                 request = fleet_pb2.ReportChecksRequest(
                     id=message.checks.id, checks=bounds.encode(found, bounds.MAX_ANSWER_BYTES)
                 )

@@ -14,6 +14,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
+from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.health import HostHealth
 from kubefort.model.host_files import secret_name, sources
@@ -198,7 +199,7 @@ class Fleet(FleetServiceServicer):
         for id in self._coordinator.holds.pending(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
         for id, change in self._coordinator.remote_checks.pending(host).items():
-            field = "vip" if isinstance(change, VirtualIP) else "upgrade"
+            field = {VirtualIP: "vip", Bgp: "bgp"}.get(type(change), "upgrade")
             yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, **{field: document.encode(change)}))
         for id in self._coordinator.health_checks.pending(host):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))

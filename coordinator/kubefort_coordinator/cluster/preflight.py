@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 
 import msgspec
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import network_of
+from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
@@ -180,6 +181,23 @@ async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]
         (name, msgspec.structs.replace(check, hint=""))
         for name in names
         for check in _downgrade_ignored(answers.results[name], coordinator.publisher.spec(name).ignored_checks)
+    ]
+
+
+async def of_bgp(coordinator: Coordinator, settings: Mapping[str, Bgp]) -> list[Found]:
+    """Check that each host can use its new BGP settings. One that does not answer in time gets a warning."""
+
+    def ask(name: str) -> Awaitable[tuple[Check, ...]]:
+        return coordinator.remote_checks.ask(name, settings[name], WORKER_TIMEOUT_S)
+
+    connected = [name for name in settings if coordinator.sessions.session(name).connections]
+    answers = await fan_out(connected, ask, timeout=None, at_once=AT_ONCE, total=TOTAL_TIMEOUT_S)
+    silence = (Check("BGP", "warning", "not checked, because the agent did not answer"),)
+    return [
+        (name, check)
+        for name in settings
+        if (found := answers.results.get(name, silence))
+        for check in _downgrade_ignored(found, coordinator.publisher.spec(name).ignored_checks)
     ]
 
 

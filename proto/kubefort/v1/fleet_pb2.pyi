@@ -351,29 +351,33 @@ Global___HoldingResponse: _TypeAlias = HoldingResponse  # noqa: Y015
 
 @_typing.final
 class RunChecks(_message.Message):
-    """Run the preflight checks for another Kubernetes version, or for another virtual IP. Changes nothing."""
+    """Run the preflight checks for another Kubernetes version, virtual IP or BGP settings. Changes nothing."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
     UPGRADE_FIELD_NUMBER: _builtins.int
     VIP_FIELD_NUMBER: _builtins.int
+    BGP_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Identifies the answer."""
     upgrade: _builtins.bytes
     """Upgrade (kubefort.model.spec), JSON."""
     vip: _builtins.bytes
     """VirtualIP (kubefort.model.cluster), JSON, instead of upgrade."""
+    bgp: _builtins.bytes
+    """Bgp (kubefort.model.bgp) with only this host's peers, JSON, instead of upgrade."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         upgrade: _builtins.bytes = ...,
         vip: _builtins.bytes = ...,
+        bgp: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "upgrade", b"upgrade", "vip", b"vip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bgp", b"bgp", "id", b"id", "upgrade", b"upgrade", "vip", b"vip"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

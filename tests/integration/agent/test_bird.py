@@ -108,6 +108,11 @@ def test_a_reload_keeps_the_session_and_only_what_is_asked_for_is_exchanged(fabr
     assert "via 10.99.1.77" in host.inside("ip", "route", "get", "10.244.7.1")
     assert router.neighbor(host.address)["portForeign"] == source_port
 
+    host.ip("rule add priority 32764 table main suppress_prefixlength 0")  # the owner's, as from wg-quick
+    host.ip(*(f"rule delete {rule}" for rule in ACCEPT_RULES))
+    host.inside("ip", "rule", "delete", *ACCEPT_RULES[0].split(), check=False)
+    assert host.inside("ip", "rule").count("suppress_prefixlength") == 1
+
 
 @pytest.mark.slow
 def test_sessions_end_and_return_by_themselves_on_an_ipv6_only_host(fabric: Fabric) -> None:

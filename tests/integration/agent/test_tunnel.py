@@ -119,24 +119,27 @@ def test_only_hosts_can_send_tunnel_packets(network: Network) -> None:
             for address in (c.addresses[0], "172.16.2.100"):
                 inject(sender, address, text)
         inject(a.pod, c.addresses[0], b"service", 30000)
+        inject(a.pod, b.addresses[0], b"relayed", 30000)
         inject(b, c.addresses[0], b"host")
         found = {receiver.recv(100)}
         receiver.settimeout(0.3)
         with contextlib.suppress(TimeoutError):
-            for _ in range(7):
+            for _ in range(8):
                 found.add(receiver.recv(100))
         receiver.settimeout(20)
         return found
 
     c.sh("ip address add 172.16.2.100/32 dev eth0")  # a virtual IP
-    c.sh(f"iptables -t nat -A PREROUTING -p udp --dport 30000 -j DNAT --to-destination {c.addresses[0]}:{PORT}")
+    for host in (b, c):  # a NodePort whose endpoint is the tunnel's port
+        host.sh(f"""iptables -t nat -A PREROUTING -p udp --dport 30000 -j DNAT --to-destination {c.addresses[0]}:{PORT}
+            iptables -t nat -A POSTROUTING -m conntrack --ctstate DNAT -j MASQUERADE""")
     assert_pods_connect(a, c)
     assert arriving() == {b"host"}
-    for host in (a, c):
+    for host in (a, b, c):
         host.sh("nft delete table inet kubefort-tunnel")
-    assert arriving() == {b"host", b"outsider", b"remote pod", b"local pod", b"service"}
-    a.apply()
-    c.apply()
+    assert arriving() == {b"host", b"outsider", b"remote pod", b"local pod", b"service", b"relayed"}
+    for host in (a, b, c):
+        host.apply()
     assert arriving() == {b"host"}
 
 

@@ -14,6 +14,7 @@ from kubefort.model.versions import ROLE_KEYS
 from kubefort_coordinator.clients.kubernetes.node_labels import apply_label_change, is_untainted, label_change_patch
 from kubefort_coordinator.cluster import bgp_peers
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.desired.render import cluster_of
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.operations.node import drain
@@ -32,6 +33,9 @@ class LabelNode(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         host = coordinator.records.require_host(self.host)
+        if settings := cluster_of(coordinator.records.require_cluster().cluster, host).bgp:
+            await bgp_peers.check_hosts(coordinator, settings, (host,), {host.name: self.change})
+            host = coordinator.records.require_host(self.host)
         labels, taints = apply_label_change(host.labels, host.taints, self.change)
         untainted = host.role == CONTROL_PLANE and is_untainted(host.untainted, self.change)
         coordinator.publisher.update_host(self.host, labels=labels, taints=taints, untainted=untainted)

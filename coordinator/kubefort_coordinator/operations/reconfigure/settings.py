@@ -29,7 +29,7 @@ from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.operations.node import labels
 from kubefort_coordinator.operations.node.labels import LabelNode
 from kubefort_coordinator.operations.reconfigure import convert, restart
@@ -72,6 +72,7 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
     at_once = _without_restart(arguments, coordinator)
     others = components or modes or arguments.cert_sans or arguments.nodes or arguments.kubelets
     return (
+        *((CheckBgp(arguments=arguments),) if fields.get("bgp") else ()),
         *(LabelNode(name, each) for name, each in arguments.nodes.items()),
         *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
         *((HoldTunnel(skipped=arguments.skipped, fields=fields),) if "bgp" in fields else ()),
@@ -179,6 +180,12 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str 
         raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
     if "bgp" in arguments.fields:
         bgp_peers.require(changed, coordinator.hosts.members(), arguments.nodes)
+        pools = changed.service_load_balancer
+        if record.cluster.bgp and not changed.bgp and pools and (ranges := pools.ranges("bgp")):
+            raise InvalidInput(
+                f"cannot remove `bgp`: no host would announce the Service addresses {', '.join(ranges)}",
+                "first apply `mode: layer2` to their pools, or remove the pools",
+            )
     if "container_runtime" in arguments.fields:
         runtimes.require_source(coordinator, changed.container_runtime)
     if unsupported := unknown(changed, changed.kubernetes_version):
@@ -228,6 +235,24 @@ OPERATION_TYPE = OperationType(
     warnings=warnings,
     ended=rollout.ended,
 )
+
+
+@dataclass(frozen=True)
+class CheckBgp(Phase):
+    """Before any host gets new BGP settings, check that all can use them."""
+
+    arguments: ConfigureArguments = field(kw_only=True)
+    name: ClassVar[str] = "check-bgp"
+
+    @property
+    def title(self) -> str:
+        return "Check that the hosts can run BIRD"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        new = with_fields(coordinator.records.require_cluster().cluster, self.arguments.fields).bgp
+        skipped = set(self.arguments.skipped)
+        hosts = (host for host in coordinator.hosts.members() if host.name not in skipped)
+        return Done(await bgp_peers.check_hosts(coordinator, new, hosts, self.arguments.nodes))
 
 
 @dataclass(frozen=True)

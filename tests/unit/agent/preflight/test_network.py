@@ -193,6 +193,7 @@ ELSEWHERE = Node("n3", "198.51.100.3", "worker")
         (SINGLE_ADDRESS, {"peers": (MEMBER,)}, []),
         (SUBNET, {"peers": (MEMBER, ELSEWHERE)}, ["error"]),
         (SUBNET, {"candidates": (ELSEWHERE,)}, ["error"]),
+        (SINGLE_ADDRESS, {"peers": (Node("n3", "2001:db8::3", "worker", second_address="198.51.100.3"),)}, ["error"]),
         (SUBNET, {"peers": (ELSEWHERE,), "cluster": DUAL.cluster}, []),
     ],
 )

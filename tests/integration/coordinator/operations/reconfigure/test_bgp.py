@@ -11,13 +11,15 @@ from kubefort.model import document
 from kubefort.model.bgp import peers_of
 from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import ApplyArguments, LabelArguments, NodeChange, OperationState
+from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, NodeStatus
+from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, Check, NodeStatus
 from kubefort_coordinator.cluster import startup
 from kubefort_coordinator.engine.planner import Steps
 from kubefort_coordinator.operations.apply import planner, view
 from kubefort_coordinator.operations.node import labels
 from kubefort_coordinator.operations.reconfigure import settings
+from msgspec import convert
 from msgspec.structs import replace
 
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
@@ -102,3 +104,27 @@ async def test_a_host_cannot_lose_the_peer_that_it_needs(cluster: Running) -> No
     assert (await apply(cluster, PLANES, WORKERS, announcePodRanges=True)).status == "succeeded"
     with pytest.raises(InvalidInput, match="w-1"):
         labels.check(LabelArguments("w-1", NodeChange({"a": None})), cluster.world.coordinator)
+
+
+async def test_a_host_that_cannot_run_bird_is_found_before_any_host_changes(cluster: Running) -> None:
+    publisher, (worker,) = cluster.world.coordinator.publisher, [h for h in cluster.world.hosts if h.name == "w-1"]
+    worker.preflight = (Check("BGP", "error", "no binary"),)
+    before = [publisher.generation(host.name) for host in cluster.world.hosts]
+    state = await apply(cluster, PLANES, WORKERS, announcePodRanges=True)
+    assert (state.status, "w-1: [BGP] no binary" in state.error) == ("failed", True)
+    assert [publisher.generation(host.name) for host in cluster.world.hosts] == before
+
+    assert (await apply(cluster, PLANES, WORKERS | {"hostSelector": {"rack": "2"}})).status == "succeeded"
+    label = await cluster.start("label", LabelArguments("w-1", NodeChange({"rack": "2"})))
+    assert (await cluster.end(label.id)).status == "failed"
+    assert "rack" not in publisher.spec("w-1").node.labels
+
+
+async def test_bgp_stays_while_a_pool_needs_it(cluster: Running) -> None:
+    await apply(cluster, PLANES)
+    pools = {"pools": [{"name": "public", "addresses": ["198.51.100.1-198.51.100.9"], "mode": "bgp"}]}
+    coordinator, balancer = cluster.world.coordinator, convert(pools, ServiceLoadBalancer)
+    settled = coordinator.records.require_cluster().cluster
+    coordinator.publisher.update_cluster(cluster=replace(settled, service_load_balancer=balancer))
+    with pytest.raises(InvalidInput, match=r"198\.51\.100\.1"):
+        plan(cluster)
