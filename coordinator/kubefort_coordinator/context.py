@@ -102,7 +102,9 @@ class Coordinator:
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)
-        self.remote_checks: RemoteChecks[Upgrade | VirtualIP | Bgp, tuple[Check, ...]] = RemoteChecks(self.publisher.notifier)
+        self.remote_checks: RemoteChecks[Upgrade | VirtualIP | Bgp, tuple[Check, ...]] = RemoteChecks(
+            self.publisher.notifier
+        )
         self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
         self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
             self.publisher.notifier

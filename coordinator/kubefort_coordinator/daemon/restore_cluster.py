@@ -11,13 +11,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from kubefort.config import bgp
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.kubeadm.addresses import canonical, endpoint, host_port, split_endpoint
 from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model import document
 from kubefort.model.bundle import read_manifest
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, VirtualIP
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
 from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
 from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
 from kubefort.model.versions import parse
@@ -247,6 +248,7 @@ def _replace_hosts(
         for each in (each for each in lost if each.name == host.name):
             own = {name: getattr(each, name) for name in ("pod_index", "labels", "taints", "run_modes", "kubelet")}
             host = replace(host, **own)
+        _require_peers(cluster, host, lost)
         records.put_host(host)
         records.put_settings(Settings(host.address, moved=True))  # workers that reach the API read it from their Nodes
         coordinator.publisher.update_cluster(
@@ -259,6 +261,17 @@ def _replace_hosts(
         check_families(cluster, host)
         claims.check_addresses(records.require_cluster(), host, records)
     return host
+
+
+def _require_peers(cluster: Cluster, host: HostRecord, lost: list[HostRecord]) -> None:
+    """Raise Refused if the host has no BGP peer for what it must announce. Peers follow a host's name and labels."""
+    is_ignored = {"bgp", "all"} & {name.lower() for name in host.ignored_checks}
+    if not is_ignored and list(bgp.host_problems(cluster, HostEntry(host.name, host.role, labels=host.labels))):
+        names = format_names([each.name for each in lost if each.role == CONTROL_PLANE])
+        raise Refused(
+            f"{host.name} lacks the BGP peers that a control-plane host of this cluster needs",
+            f"give this host the hostname of the lost host in its rack ({names}); nothing was changed",
+        )
 
 
 async def _add_bundles(coordinator: Coordinator, request: RestoreRequest, host: HostRecord) -> tuple[str, ...]:

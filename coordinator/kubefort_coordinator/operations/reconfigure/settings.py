@@ -180,12 +180,6 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str 
         raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
     if "bgp" in arguments.fields:
         bgp_peers.require(changed, coordinator.hosts.members(), arguments.nodes)
-        pools = changed.service_load_balancer
-        if record.cluster.bgp and not changed.bgp and pools and (ranges := pools.ranges("bgp")):
-            raise InvalidInput(
-                f"cannot remove `bgp`: no host would announce the Service addresses {', '.join(ranges)}",
-                "first apply `mode: layer2` to their pools, or remove the pools",
-            )
     if "container_runtime" in arguments.fields:
         runtimes.require_source(coordinator, changed.container_runtime)
     if unsupported := unknown(changed, changed.kubernetes_version):

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.cluster import Cluster, EtcdSnapshots, VirtualIP
 from kubefort.model.etcd_operation import SnapshotArguments
+from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import ConfigureArguments
 from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
 from kubefort.model.service_addresses import ServiceLoadBalancer
@@ -123,6 +125,19 @@ async def test_a_worker_that_changed_later_is_reverted_unless_it_has_newer_keys(
     await cluster.world.until(lambda: coordinator.sessions.session("w-1").connections > 0)
     assert coordinator.fencing.may_send_spec("w-1") != rotated
     assert ("key_versions" in coordinator.fencing.diverged_fields("w-1")) == rotated
+
+
+async def test_a_host_with_a_lost_name_gets_its_bgp_peer_and_password(cluster: Running) -> None:
+    source = cluster.world.coordinator.pki.store_file(b"password")
+    peer = BgpPeer("192.0.2.254", 65001, hosts=(*CONTROL_PLANES, "w-1"), password_file=source)
+    change(cluster, bgp=Bgp(65010, (peer,), announce_pod_ranges=True))
+    await back_up(cluster)
+    with pytest.raises(Refused) as refusal:
+        await prepare(cluster)
+    assert "cp-2" in refusal.value.hint
+    await restore(cluster, await prepare(cluster, "cp-2"))
+    (name,) = map(secret_name, sources(cluster.world.coordinator.publisher.spec("cp-2").cluster))
+    assert cluster.world.coordinator.credentials.secret(name, "cp-2") == b"password"
 
 
 async def test_another_network_needs_new_addresses(cluster: Running) -> None:

@@ -11,7 +11,6 @@ from kubefort.model import document
 from kubefort.model.bgp import peers_of
 from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import ApplyArguments, LabelArguments, NodeChange, OperationState
-from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, Check, NodeStatus
 from kubefort_coordinator.cluster import startup
@@ -19,7 +18,6 @@ from kubefort_coordinator.engine.planner import Steps
 from kubefort_coordinator.operations.apply import planner, view
 from kubefort_coordinator.operations.node import labels
 from kubefort_coordinator.operations.reconfigure import settings
-from msgspec import convert
 from msgspec.structs import replace
 
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
@@ -118,13 +116,3 @@ async def test_a_host_that_cannot_run_bird_is_found_before_any_host_changes(clus
     label = await cluster.start("label", LabelArguments("w-1", NodeChange({"rack": "2"})))
     assert (await cluster.end(label.id)).status == "failed"
     assert "rack" not in publisher.spec("w-1").node.labels
-
-
-async def test_bgp_stays_while_a_pool_needs_it(cluster: Running) -> None:
-    await apply(cluster, PLANES)
-    pools = {"pools": [{"name": "public", "addresses": ["198.51.100.1-198.51.100.9"], "mode": "bgp"}]}
-    coordinator, balancer = cluster.world.coordinator, convert(pools, ServiceLoadBalancer)
-    settled = coordinator.records.require_cluster().cluster
-    coordinator.publisher.update_cluster(cluster=replace(settled, service_load_balancer=balancer))
-    with pytest.raises(InvalidInput, match=r"198\.51\.100\.1"):
-        plan(cluster)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model import document
+from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
@@ -143,3 +145,9 @@ async def test_real_agent_runs_checks_for_the_target_version(world: World) -> No
     found = await world.coordinator.remote_checks.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
     assert found == (Check("Version", "warning", "v1.37.0"),)
     assert world.coordinator.remote_checks.pending("cp-1") == {}
+
+
+async def test_real_agent_without_bird_refuses_new_peers(world: World, agent: Path) -> None:
+    (agent / "proc").symlink_to("/proc")
+    found = await preflight.of_bgp(world.coordinator, {"cp-1": Bgp(65010, (BgpPeer("192.0.2.254", 65001),))})
+    assert [(name, check.name, check.severity) for name, check in found] == [("cp-1", "BGP", "error")]
