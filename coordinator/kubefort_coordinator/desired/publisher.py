@@ -69,8 +69,8 @@ _ANONYMOUS = {
     "observed_generation": 0,
     "restored_generation": 0,
 }
-"""The HostRecord fields that affect at most `node` and the BGP peers in a worker's spec. Workers with the same peers that
-differ only in these are rendered once."""
+"""The HostRecord fields that affect at most `node` and the BGP peers in a worker's spec. Workers with the same peers
+that differ only in these are rendered once."""
 
 
 class Publisher:
