@@ -28,8 +28,9 @@ def assert_served(operator: Operator) -> None:
     racks.wait_for_announcers(operator, operator.vip, operator.control_planes)
     racks.wait_for_announcers(operator, address, operator.workers)
     operator.retry("30 pages in a row", lambda: {services.fetch(address) for _ in range(30)} == {services.PAGE}, 60)
-    for _ in range(15):
-        assert run("curl", "-fsk", f"https://{operator.vip}:6443/livez") == "ok"
+    # /livez includes etcd, whose member needs a moment after its rack was cut off.
+    livez = ("curl", "-fsk", "--max-time", "5", f"https://{operator.vip}:6443/livez")
+    operator.retry("15 API responses in a row", lambda: {run(*livez) for _ in range(15)} == {"ok"}, 60)
 
 
 def test_every_control_plane_host_announces_the_api_address(operator: Operator) -> None:
@@ -84,13 +85,19 @@ def test_announcements_follow_health_without_agents_and_coordinator(operator: Op
     racks.wait_for_no_errors(operator)
 
 
-@pytest.mark.parametrize(
-    ("setting", "failure"),
-    [("remote-as 64999", BgpFailure.LOCAL_AS), ("password another", BgpFailure.MD5)],
-)
-def test_doctor_names_what_the_router_disagrees_with(operator: Operator, setting: str, failure: str) -> None:
+DISAGREEMENTS = {
+    BgpFailure.LOCAL_AS: ["hosts remote-as 64999"],
+    # A router that only listens drops a wrong signature as a firewall does. One that also connects shows its own.
+    BgpFailure.NO_ANSWER: ["hosts password another"],
+    BgpFailure.MD5: ["hosts password other", "{} remote-as 65010", "{} password other", "{} timers connect 2"],
+}
+
+
+@pytest.mark.parametrize("failure", DISAGREEMENTS)
+def test_doctor_names_what_the_router_disagrees_with(operator: Operator, failure: BgpFailure) -> None:
     router = operator.lab.racks.routers[3]
-    router.configure(f"neighbor hosts {setting}")
+    for setting in DISAGREEMENTS[failure]:
+        router.configure(f"neighbor {setting.format(operator.control_planes[2].address)}")
     try:
 
         def named() -> bool:
