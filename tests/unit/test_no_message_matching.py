@@ -22,12 +22,13 @@ ALLOWED = {
     "not leader",
     "not supported for learner",
     "required revision has been compacted",
-    # the API server, OpenSSL through gRPC, age, nft, nfpm
+    # the API server, OpenSSL through gRPC, age, nft, BIRD, nfpm
     "namespaces ",
     "has expired",
     "not yet valid",
     "xcessive work",
     "hook input .*policy drop",
+    "Error wait",
     "created package:",
     # the format of /proc/pressure
     r"full avg10=([\d.]+)",

@@ -1,4 +1,4 @@
-"""Find a routing daemon of the host's owner that cannot run beside Kubefort's BIRD."""
+"""Find a routing daemon of the host's owner that cannot run next to Kubefort's BIRD."""
 
 from __future__ import annotations
 

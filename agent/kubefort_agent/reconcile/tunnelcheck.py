@@ -40,7 +40,7 @@ class Target(NamedTuple):
 
 
 async def check_tunnel(host: Host, own: str) -> tuple[Check, ...]:
-    """Return the failed checks of the host at `own`: after one round trip if all is well, and otherwise about 2 s."""
+    """Return the failed checks of the host at `own`: after one round trip if none fails, and otherwise about 2 s."""
     if not (index := device.index()):
         return ()
     try:

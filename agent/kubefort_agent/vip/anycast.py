@@ -4,7 +4,7 @@
 |----------------------------------------|------------------------------------|------------------------|
 | is healthy                             | NORMAL                             | yes                    |
 | has been slow for `reset_after_s`      | REDUCED                            | yes                    |
-| says that it is shutting down          | none                               | for _LINGER_S          |
+| says that it is shutting down          | none                               | for _FINISH_S          |
 | is down                                | none                               | no                     |
 | is about to be stopped (`leaving`)     | LEAVING for LEAVING_S, then none   | as long as the route   |
 
@@ -27,7 +27,7 @@ from kubefort.model import vip
 from kubefort.model.bgp import Preference
 from kubefort.model.vip import AnycastFile, VipHealth, VipReply, VipRequest, VipStatus
 
-from kubefort_agent.vip import strays, tcp_table
+from kubefort_agent.vip import rerouted, tcp_table
 from kubefort_agent.vip.announce import Announcements, Owner
 from kubefort_agent.vip.codec import pack, text
 from kubefort_agent.vip.drain import hide_from_arp
@@ -43,7 +43,7 @@ LEAVING_S = 2.5
 """The time for routers to prefer other hosts, and for open requests to end. The agent waits 3 s for a "move"."""
 
 _RULES_FILE = "anycast.nft"
-_LINGER_S = 2.0
+_FINISH_S = 2.0
 _OTHERS_ANSWER_S = 3.0
 _POLL_INTERVAL_S = 0.25
 _REPAIR_INTERVAL_S = 2.0
@@ -67,7 +67,7 @@ class Anycast:
         self._preference = min(found.values(), default=None)
         self._reduced = self._preference is Preference.REDUCED
         self._slow_since = self._leaving_since = math.inf
-        self._hold_until = self._linger_until = self._others_since = self._poll_at = self._repair_at = 0.0
+        self._hold_until = self._finish_until = self._others_since = self._poll_at = self._repair_at = 0.0
         self._needed = self._stopping = False
         self._movers: list[Client] = []
         self._reason, self._since, self._transitions = "", now, 0
@@ -180,24 +180,24 @@ class Anycast:
         """Make the kernel match. The address is there before it is announced, and until after it is withdrawn."""
         if changed := preference != self._preference:
             answers = preference is None and self._health.down and not self._health.hopeless(now)
-            self._linger_until = now + _LINGER_S * answers
+            self._finish_until = now + _FINISH_S * answers
             self._preference, self._since, self._transitions = preference, now, self._transitions + 1
         if changed or not self._reason:
             self._events.add_state(State.BACKUP if preference is None else State.MASTER, reason)
         self._reason = reason
-        if self._linger_until and now >= self._linger_until:
-            changed, self._linger_until = True, 0.0
+        if self._finish_until and now >= self._finish_until:
+            changed, self._finish_until = True, 0.0
         if not changed and now < self._repair_at:
             return
         self._repair_at = now + _REPAIR_INTERVAL_S
-        self._rules.want(strays.ruleset(self._config), {})
+        self._rules.want(rerouted.ruleset(self._config), {})
         wanted = {text(pack(each)): preference for each in self._config.addresses if preference is not None}
         try:
             for address in wanted:
                 self._add(address)
             self._announcements.write(wanted)
             # A killed process may have left an address without a route.
-            for address in {*self._local, *self._config.addresses} - {*wanted} if not self._linger_until else ():
+            for address in {*self._local, *self._config.addresses} - {*wanted} if not self._finish_until else ():
                 remove_address(self._kernel, address)
                 self._local.discard(address)
             self._warnings["kernel"] = ""
@@ -218,7 +218,7 @@ class Anycast:
 
     def _leave(self, now: float) -> None:
         self._apply(now, None, "stopped")
-        self._rules.run(strays.NO_RULES)
+        self._rules.run(rerouted.NO_RULES)
         self.done = True
 
     def _warn(self, subject: str, warning: str) -> None:
@@ -280,7 +280,7 @@ def clean(run_dir: Path) -> None:
         with contextlib.closing(Kernel()) as kernel:
             for address in found:
                 remove_address(kernel, address)
-        Rules(run_dir, _RULES_FILE).run(strays.NO_RULES)
+        Rules(run_dir, _RULES_FILE).run(rerouted.NO_RULES)
         announcements.write({})
 
 

@@ -81,8 +81,8 @@ def holder_fault(seen: tuple[Member, ...]) -> Reason | None:
     """Return None if the virtual IP is served. UNKNOWN means that only a host that could not be asked may serve it."""
     anycast = any(each.anycast for each in seen)
     if not any(each.holds for each in seen):
-        nobody = Reason.VIP_NOT_ANNOUNCED if anycast else Reason.VIP_NOT_HELD
-        return nobody if all(each.known for each in seen) else Reason.UNKNOWN
+        absent = Reason.VIP_NOT_ANNOUNCED if anycast else Reason.VIP_NOT_HELD
+        return absent if all(each.known for each in seen) else Reason.UNKNOWN
     return Reason.VIP_HELD_TWICE if not anycast and sum(each.holds and each.known for each in seen) > 1 else None
 
 

@@ -61,5 +61,5 @@ def components_of(role: str) -> tuple[str, ...]:
 
 
 def unit_name(component: str) -> str:
-    """Return the component's systemd unit name. Packaged programs get a prefix to avoid the distribution's units."""
+    """Return the component's systemd unit name. Packaged binaries get a prefix to avoid the distribution's units."""
     return f"kubefort-{component}" if component in (*BALANCERS, "bird") else component

@@ -242,10 +242,6 @@ class AnycastFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
             _require(0 < len(name) <= 15 and "/" not in name, f"invalid interface name {name!r}")
 
 
-class _Mode(msgspec.Struct):
-    mode: str = ""
-
-
 class PeerStatus(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A router in the same VRRP group, as of its last advertisement `ago_s` seconds ago."""
 
@@ -427,7 +423,7 @@ def load_any(path: Path) -> VipFile | AnycastFile:
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from error
     try:
-        if msgspec.json.decode(content, type=_Mode).mode:
+        if "mode" in msgspec.json.decode(content, type=dict[str, msgspec.Raw]):
             return msgspec.json.decode(content, type=AnycastFile)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(f"{path} is not a valid virtual IP file: {error}") from error

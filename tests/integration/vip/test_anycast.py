@@ -21,7 +21,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.system import files
 from kubefort_agent.reconcile.vipwatch import leave_before_shutdown
 from kubefort_agent.vip.anycast import clean
-from kubefort_agent.vip.strays import TABLE
+from kubefort_agent.vip.rerouted import TABLE
 
 from tests.support.bgp.fabric import Fabric, Speaker
 from tests.support.netns.hosts import wait_for
@@ -253,7 +253,7 @@ def test_the_host_repairs_the_address_and_its_route_and_answers_no_arp(site: Sit
     one.ip(f"address delete {ADDRESS}/32 dev lo", "route flush table 17900")
     wait_for(lambda: site.has_address(one) and one.inside("ip", "route", "show", "table", "17900"), "the repair")
     site.client.ip(f"route add {ADDRESS}/32 dev eth0")
-    with pytest.raises(OSError, match="Errno 113"):  # EHOSTUNREACH: nobody answered
+    with pytest.raises(OSError, match="Errno 113"):  # EHOSTUNREACH: no host answered
         site.connect()
 
 

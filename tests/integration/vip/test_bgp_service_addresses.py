@@ -92,7 +92,7 @@ def test_nodes_announce_what_they_can_forward_and_refuse_other_ports(rack: Rack)
         serve(host)
     for address in PREFIXES:
         assert {rack.ask(address) for _ in range(20)} == {rack.backend.number}
-        with pytest.raises(ConnectionRefusedError):  # a packet that went back to the router would get no answer
+        with pytest.raises(ConnectionRefusedError):  # a packet that returned to the router would get no answer
             rack.ask(address, 22)
     one.forwards(())
     wait_metrics(one, LEAVING)

@@ -109,7 +109,7 @@ def publish_local(operator: Operator) -> str:
 
 
 def in_pod(host: Host) -> tuple[str, ...]:
-    """Return the prefix that runs a program of the host in the network of its pod from `checks.deploy_echo`."""
+    """Return the prefix that runs a binary of the host in the network of its pod from `checks.deploy_echo`."""
     return ("nsenter", "--net", f"--target={host.run('pgrep', '--oldest', '--full', '^httpd -f -p 8080').strip()}")
 
 

@@ -44,7 +44,7 @@ def test_any_number_of_hosts_may_announce_the_virtual_ip() -> None:
     assert [(each["holders"], each["bgp"]) for each in rows.addresses(seen)] == [(("cp1", "cp2"), True)]
 
 
-def test_nobody_announces_the_virtual_ip() -> None:
+def test_no_host_announces_the_virtual_ip() -> None:
     assert judged(cluster(IDLE, IDLE, None)) == [(Reason.VIP_NOT_ANNOUNCED, "error", ())]
     assert judged(cluster(IDLE, operations=(operation(),))) == [(Reason.VIP_NOT_ANNOUNCED, "warning", ())]
     assert judged(cluster(ANNOUNCING, IDLE, None)) == [(Reason.VIP_NOT_ANNOUNCED, "warning", ("cp3",))]

@@ -204,7 +204,7 @@ def test_with_bgp_the_file_names_the_other_hosts_and_the_firewall_stays_closed_f
         (CP2.address,),
         True,
     )
-    assert not anycast_file(replace(spec, peers=()), tmp_path).leaving, "the only host has nobody to leave it to"
+    assert not anycast_file(replace(spec, peers=()), tmp_path).leaving, "the only host has no other host to leave it to"
     (tmp_path / "vip.json").write_bytes(vip.encode(file))
     assert vip.load_any(tmp_path / "vip.json") == file
     assert ("192.0.2.10" in for_host(spec).addresses, for_host(spec).vrrp) == (True, False)

@@ -227,6 +227,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "vip_rotated": 1.0,
     "other_vips": (VirtualIP("192.0.2.101"),),
     "drained_api_server": "cp1",
+    "tunnel": "send",
     "etcd_token": "a",
     "restored": "a",
     "term": 5,

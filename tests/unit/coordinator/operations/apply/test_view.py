@@ -71,6 +71,7 @@ SAMPLES: dict[str, Any] = {
     "loadBalancerPort": 9443,
     "failover": {"moveAfterSeconds": 7, "resetAfterSeconds": 70},
     "podSubnets": ["10.32.0.0/16"],
+    "nodeCidrMaskSize": {"ipv4": 25, "ipv6": 112},
     "serviceSubnets": ["10.64.0.0/20"],
     "podNetwork": "external",
     "podNetworkManifests": ["secret.yaml"],
@@ -136,6 +137,10 @@ SAMPLES: dict[str, Any] = {
         "loadBalancerClass": "example.org/own",
         "requireClass": True,
         "nodeGraceSeconds": 7,
+        "pools": [
+            {"name": "routed", "addresses": ["198.51.100.0/28"], "mode": "bgp", "autoAssign": False},
+            {"name": "office", "addresses": ["10.0.9.0/28"], "interface": "eth2"},
+        ],
     },
     "controlPlaneWorkloads": True,
     "bgp": {
@@ -152,6 +157,7 @@ SAMPLES: dict[str, Any] = {
 }
 NEEDS: dict[str, dict[str, Any]] = {
     "vip": {"bgp": SAMPLES["bgp"]},
+    "serviceLoadBalancer": {"bgp": SAMPLES["bgp"]},
     "podNetworkManifests": {"podNetwork": "manifest"},
     "externalEtcd": {"certificateAuthorities": ETCD_CA},
 }
