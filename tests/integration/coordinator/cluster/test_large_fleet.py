@@ -185,7 +185,7 @@ async def test_a_slow_api_is_waited_for_if_it_can_explain_a_dns_failure(
         await asyncio.sleep(1.5)
         return await check_api(coordinator)
 
-    async def has_policies(_: Any) -> bool:
+    async def has_policies(_: Any, *, routed: bool) -> bool:
         return True
 
     monkeypatch.setattr(cluster, "check_api", slowly)
