@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import yaml
 from kubefort.model import tunnel
 from kubefort.model.health import Reason
 
@@ -46,7 +47,7 @@ def test_cluster_gains_two_subnets_without_restarting_pods(operator: Operator) -
 def test_layer_2_virtual_ip_is_refused(operator: Operator) -> None:
     with pytest.raises(CommandError, match="bgp"):
         racks.apply(operator, vip={"address": f"{operator.lab.racks.prefix}.1.250"})
-    assert "vip:" not in operator.first.run("kfctl", "config", "view")
+    assert yaml.safe_load(operator.first.run("kfctl", "config", "view"))["vip"] is None
     checks.nothing_to_change(operator)
 
 
