@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from kubefort.config.bgp import setting_problems
 from kubefort.errors import InvalidInput
 from kubefort.model import bgp, host_files
-from kubefort.model.bgp import Bgp, BgpPeer, Preference
+from kubefort.model.bgp import YIELDING, Bgp, BgpPeer, Preference
 from kubefort.model.spec import Node
 
 from kubefort_agent.components.component import Context
@@ -35,6 +35,7 @@ because there the idle BIRD that Debian's package starts would delete them."""
 _RANKS = (
     (Preference.LEAVING, 10, "bgp_local_pref = 0; bgp_origin = ORIGIN_INCOMPLETE; bgp_community.add((65535,0));"),
     (Preference.REDUCED, 5, "bgp_local_pref = 50; bgp_origin = ORIGIN_EGP;"),
+    (YIELDING, 0, "bgp_origin = ORIGIN_EGP;"),
 )
 
 # The kernel reports changes at once; the scan only makes up for lost notifications. The preference keeps a peer's
@@ -215,9 +216,9 @@ def _session(settings: Bgp, peer: BgpPeer, node: Node) -> Iterator[str | Insert]
 def _attributes(settings: Bgp, local_as: int, remote_as: int) -> Iterator[str]:
     for numbers in ([str(int(part)) for part in each.split(":")] for each in settings.communities):
         yield f"{'bgp_community' if len(numbers) == 2 else 'bgp_large_community'}.add(({','.join(numbers)}));"
-    for preference, hops, statements in _RANKS:
-        yield f"if source = RTS_INHERIT && krt_metric = {preference.value} then {{"
+    for metric, hops, statements in _RANKS:
+        yield f"if source = RTS_INHERIT && krt_metric = {int(metric)} then {{"
         yield f"  {statements}"
-        if local_as != remote_as:
+        if hops and local_as != remote_as:
             yield "  " + " ".join([f"bgp_path.prepend({local_as});"] * hops)
         yield "}"

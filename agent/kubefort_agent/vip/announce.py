@@ -7,18 +7,22 @@ route, and there may be thousands of Service addresses.
 from __future__ import annotations
 
 import errno
+import math
 import socket
 import struct
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 
-from kubefort.model.bgp import ANNOUNCE_TABLE, Preference
+from kubefort.model.bgp import ANNOUNCE_TABLE, YIELDING, Preference
 
 from kubefort_agent import raw_netlink
 from kubefort_agent.raw_netlink import attribute
 from kubefort_agent.vip.codec import pack, text
 from kubefort_agent.vip.netlink import rejected
 
+_YIELDING_S = 0.5
+"""Ten times what FRR needs to pass an update on."""
+_PREFERENCES = {**{each.value: each for each in Preference}, YIELDING: Preference.NORMAL}
 _NEW_ROUTE, _DELETE_ROUTE, _GET_ROUTE = 24, 25, 26
 _DESTINATION, _METRIC, _TABLE = 1, 6, 15
 _BLACKHOLE = 6
@@ -35,19 +39,29 @@ class Owner(IntEnum):
 class Announcements:
     """The addresses that one owner announces. Addresses are in canonical form, without a prefix length.
 
-    The methods raise Unavailable if the kernel rejects a request. They can be repeated.
+    The methods raise Unavailable if the kernel rejects a request. They can be repeated. Repeat `write` at `deadline`.
     """
 
     def __init__(self, owner: Owner) -> None:
         self._owner = owner
+        self._yielding_until: dict[str, float] = {}
+
+    @property
+    def deadline(self) -> float:
+        return min(self._yielding_until.values(), default=math.inf)
 
     def read(self) -> dict[str, Preference]:
         """Return what the kernel has, which includes what an earlier process announced."""
-        return {address: Preference(metric) for address, metric in sorted(self._routes(), reverse=True)}
+        return {address: _PREFERENCES[metric] for address, metric in sorted(self._routes(), reverse=True)}
 
-    def write(self, wanted: Mapping[str, Preference]) -> None:
+    def write(self, wanted: Mapping[str, Preference], now: float = 0.0) -> None:
         """Announce exactly these addresses. Add before deleting, so that a new preference leaves no gap."""
-        present, routes = set(self._routes()), {(text(pack(each)), int(how)) for each, how in wanted.items()}
+        until, self._yielding_until = self._yielding_until, {}
+        present, metrics = set(self._routes()), {text(pack(each)): int(how) for each, how in wanted.items()}
+        for address in {address for address, metric in present if metric <= YIELDING < metrics.get(address, 0)}:
+            if now < (end := until.get(address, now + _YIELDING_S)):
+                metrics[address], self._yielding_until[address] = YIELDING, end
+        routes = set(metrics.items())
         with raw_netlink.connect(raw_netlink.ROUTE) as netlink:
             for kind, flags, changed in (
                 (_NEW_ROUTE, raw_netlink.CREATE_OR_REPLACE, routes - present),
@@ -69,7 +83,7 @@ class Announcements:
                     found = raw_netlink.attributes(body[_ROUTE.size :])
                     (metric,) = _NUMBER.unpack(found.get(_METRIC, bytes(4)))
                     # Without IPv6, the kernel answers with the routes of all families.
-                    if body[0] == family and _DESTINATION in found and metric in tuple(Preference):
+                    if body[0] == family and _DESTINATION in found and metric in _PREFERENCES:
                         yield text(found[_DESTINATION]), metric
             except OSError as error:
                 if error.errno != errno.ENOENT:  # The table exists only after its first route.

@@ -195,7 +195,8 @@ class Anycast:
         try:
             for address in wanted:
                 self._add(address)
-            self._announcements.write(wanted)
+            self._announcements.write(wanted, now)
+            self._repair_at = min(self._repair_at, self._announcements.deadline)
             # A killed process may have left an address without a route.
             for address in {*self._local, *self._config.addresses} - {*wanted} if not self._finish_until else ():
                 remove_address(self._kernel, address)

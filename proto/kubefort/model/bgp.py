@@ -46,6 +46,11 @@ class Preference(IntEnum):
     """The host is about to withdraw the route (RFC 8326)."""
 
 
+YIELDING = 150
+"""The metric of a route on its way from NORMAL to another preference. Other racks' routers stop using it, but the
+host's own router does not. If that router turned to the spine first, the spine would send the packets back."""
+
+
 class BgpPeer(Document, frozen=True):
     """A router to which hosts announce addresses."""
 

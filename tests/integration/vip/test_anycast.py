@@ -313,3 +313,37 @@ async def test_the_shutdown_signal_of_logind_makes_the_host_leave(site: Site, mo
     finally:
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)
+
+
+@pytest.mark.slow
+def test_no_packet_loops_between_the_spine_and_the_rack_of_a_leaving_host(site: Site) -> None:
+    spine, racks = site.router, [site.fabric.router(bfd=False) for _ in range(2)]
+    for rack in racks:
+        site.fabric.connect(spine, rack)
+        rack.ip(f"route add default via 10.98.{10 + rack.number}.1")
+    staying, leaving = site.hosts = [site.fabric.host(rack) for rack in racks]
+    uplinks = [f"10.98.{10 + rack.number}.{rack.number}" for rack in racks]
+    # The spine offers the rack only its best path, which is the oldest.
+    for count, (host, rack) in enumerate(zip((staying, leaving), racks, strict=True), 1):
+        host.bird(Bgp(65010, (rack.peer(),)))
+        site.serve(host)
+        site.write(host)
+        host.run_dir.mkdir()
+        host.start()
+        spine.wait_next_hops(site.prefix, *uplinks[:count])
+
+    def connect_while_it_leaves() -> None:
+        for _ in range(5000):
+            socket.create_connection((ADDRESS, 6443), 10).close()
+            if withdrawn.done():
+                return
+            time.sleep(0.005)
+
+    with ThreadPoolExecutor(1) as threads:
+        for _ in range(3):
+            site.write(leaving, leaving=True)
+            withdrawn = threads.submit(wait_preference, leaving, "")
+            inside(site.client.namespace, connect_while_it_leaves)
+            withdrawn.result()
+            site.write(leaving)
+            spine.wait_next_hops(site.prefix, *uplinks)

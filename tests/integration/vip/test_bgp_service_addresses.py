@@ -137,7 +137,7 @@ def test_the_agent_makes_a_node_the_last_resort_for_a_time(rack: Rack) -> None:
     one = rack.nodes[0]
     assert asyncio.run(leave_services(one.host.run_dir / SOCKET_PATH.name, 3.0))
     rack.wait(1)
-    assert metrics(one) == {LEAVING}
+    wait_metrics(one, LEAVING)
     rack.wait(0, 1)
 
 

@@ -72,7 +72,7 @@ class Announcer:
 
     def _write(self, now: float, routes: dict[str, Preference]) -> None:
         try:
-            self._table.write(routes)
+            self._table.write(routes, now)
         except Unavailable as error:
             warning, self.deadline = f"cannot announce Service addresses: {error.message}", now + _RETRY_S
             if warning != self.warning:
@@ -80,6 +80,7 @@ class Announcer:
             # Some routes may have been added.
             self.warning, self.routes = warning, routes | self.routes
             return
+        self.deadline = min(self.deadline, self._table.deadline)
         for verb, changed in (("announcing", routes.keys() - self.routes), ("withdrew", self.routes.keys() - routes)):
             if changed:
                 more = f" and {len(changed) - 8} more" if len(changed) > 8 else ""
