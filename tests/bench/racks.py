@@ -88,6 +88,7 @@ def upgrade(operator: Operator, address: str) -> dict[str, Any]:
     assert checks.kubelets(operator) == {NEW}
     return {
         "upgrade_failed_requests": len(load.failed) + len(visitors.failed),
+        "upgrade_failures": {"api": len(load.failed), "service": len(visitors.failed)},
         "upgrade_requests": {"api": load.done + len(load.failed), "service": len(visitors.durations)},
     }
 
