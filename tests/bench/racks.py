@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from kubefort.model import tunnel
+from kubefort_agent.vip.rerouted import GRACE_S
 
 from tests.lab import Host, Lab, LabError, bundle, network, say
 from tests.lab.racks import Router
@@ -125,6 +126,8 @@ def hashing(operator: Operator, address: str) -> dict[str, Any]:
                 assert works(opened[-1])
             through = served() - before
             announce_from(hosts, resilient)
+            list(threads.map(works, opened))
+            time.sleep(GRACE_S + 0.5)  # until then, nodes pass on the packets of young connections
             lost = CONNECTIONS - sum(threads.map(works, opened))
         return {"broken": round(lost / CONNECTIONS, 3), "through_that_host": round(through / CONNECTIONS, 3)}
 

@@ -51,7 +51,10 @@ def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> Servic
     interfaces = on_subnets_of([each.address for each in shared], root)
     announced = tuple(
         AnnouncedAddress(
-            address=canonical(each.address), local=bool(each.health_check_node_port), leaving=not each.candidates
+            address=canonical(each.address),
+            local=bool(each.health_check_node_port),
+            leaving=not each.candidates,
+            peers=tuple(canonical(peer) for peer in each.peers if (":" in peer) == (":" in each.address)),
         )
         for each in spec.service_addresses
         if each.bgp

@@ -4,10 +4,14 @@ A TCP packet that arrives for the API's address, and belongs to no connection of
 after a connection's first one, this host sends copies to the own addresses of the other control-plane hosts, marked
 with a DSCP value. The one that has the connection restores the destination, and replies directly to the client. After
 that time, this host resets the connection, because its host may be dead.
+
+The announcers of a Service address do the same. A copy does not say for which address it was, so each of them remembers
+the destinations of the connections that began in the last NEW_S.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from kubefort.model.vip import AnycastFile
@@ -16,6 +20,7 @@ from kubefort_agent.vip.drain import FORWARDED_DSCP
 
 TABLE = "kubefort_anycast"
 GRACE_S = 2
+NEW_S = 10
 NO_RULES = "".join(f"table {ip} {TABLE} {{ }}\ndelete table {ip} {TABLE}\n" for ip in ("ip", "ip6"))
 
 
@@ -50,6 +55,52 @@ def ruleset(config: AnycastFile) -> str:
     socket wildcard 1 drop
     fib daddr type local socket transparent 0 accept
     drop
+  }}
+}}
+"""  # noqa: S608 - This is nftables syntax, not SQL, and the addresses are validated.
+
+
+def service_rules(table: str, peers: Mapping[str, tuple[str, ...]], source: str) -> str:
+    """Build the script that adds the rules to an empty table. `peers` are by Service address.
+
+    It covers only IPv4, because nft 1.0.6 aborts on such a map of IPv6 addresses.
+    """
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for address, nodes in sorted(peers.items()):
+        if nodes and ":" not in address + source:
+            groups.setdefault(nodes, []).append(address)
+    if not groups:
+        return ""
+    ours = ", ".join(map(", ".join, groups.values()))
+    flow, key = "ip saddr . tcp sport . tcp dport", "type ipv4_addr . inet_service . inet_service"
+    size, copy = "size 65535; flags dynamic,timeout", f"ip dscp {FORWARDED_DSCP}"
+    unknown = "tcp flags & syn == 0 ct state new,invalid"
+    copies = "\n    ".join(
+        f"ip daddr {{ {', '.join(addresses)} }} "
+        + "".join(f"ip daddr set {node} dup to {node} " for node in nodes)
+        + "drop"
+        for nodes, addresses in groups.items()
+    )
+    # The first chain runs after the API's and before conntrack, the second between conntrack and DNAT.
+    return f"""table ip {table} {{
+  map begun {{ {key} : ipv4_addr; {size}; timeout {NEW_S}s; }}
+  set seen {{ {key}; {size}; timeout 10s; }}
+  set grace {{ {key}; {size}; timeout {GRACE_S}s; }}
+  chain restore {{
+    type filter hook prerouting priority -290
+    tcp flags & (syn | ack) == syn ip daddr {{ {ours} }} update @begun {{ {flow} : ip daddr }}
+    {copy} ip daddr {source} tcp flags & syn == 0 ip daddr set {flow} map @begun
+  }}
+  chain unknown {{
+    type filter hook prerouting priority -139
+    {copy} ip daddr {{ {source}, {ours} }} {unknown} drop
+    {unknown} ip daddr {{ {ours} }} limit rate 2000/second burst 2000 packets goto rerouted
+  }}
+  chain rerouted {{
+    {flow} != @seen add @seen {{ {flow} }} add @grace {{ {flow} }}
+    {flow} != @grace update @seen {{ {flow} }} accept
+    ip dscp set {FORWARDED_DSCP}
+    {copies}
   }}
 }}
 """  # noqa: S608 - This is nftables syntax, not SQL, and the addresses are validated.

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
-from kubefort.model.service_addresses import ServiceAddress, in_pool
+from kubefort.model.service_addresses import MAX_ANNOUNCERS, ServiceAddress, in_pool
 from kubefort.model.spec import NodeSpec, VipKey
 
 from kubefort_coordinator.pki.keystore import SERVICE_KEY
@@ -20,10 +20,7 @@ SERVICE_FIELDS = ("service_addresses", "service_key", "other_service_keys")
 
 
 def by_node(addresses: Iterable[ServiceAddress]) -> dict[str, list[ServiceAddress]]:
-    """Return advertise address → the Service addresses that concern this node.
-
-    The announcers of a BGP address do not know of each other, so a change concerns only those that come or go.
-    """
+    """Return advertise address → the Service addresses that concern this node."""
     found: dict[str, list[ServiceAddress]] = {}
     for each in addresses:
         for node in (*each.candidates, *each.draining):
@@ -33,7 +30,8 @@ def by_node(addresses: Iterable[ServiceAddress]) -> dict[str, list[ServiceAddres
 
 def _alone(entry: ServiceAddress, node: str) -> ServiceAddress:
     candidates, draining = ((node,), ()) if node in entry.candidates else ((), (node,))
-    return msgspec.structs.replace(entry, candidates=candidates, draining=draining)
+    peers = tuple(each for each in dict.fromkeys((*entry.candidates, *entry.draining, *entry.peers)) if each != node)
+    return msgspec.structs.replace(entry, candidates=candidates, draining=draining, peers=peers[: 2 * MAX_ANNOUNCERS])
 
 
 def with_addresses(spec: NodeSpec, record: ClusterRecord, addresses: Iterable[ServiceAddress]) -> NodeSpec:

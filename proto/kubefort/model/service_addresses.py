@@ -96,6 +96,8 @@ class ServiceAddress(Document, frozen=True):
         former: The holder before the last move, while it is in service. It stays a candidate or draining.
         bgp: Whether the address is in a BGP pool. All candidates, at most MAX_ANNOUNCERS, then announce it, and
             draining nodes withdraw it gracefully. A node's spec lists only that node.
+        peers: For a BGP address, the nodes that may have its connections although they are not listed: those that the
+            last change dropped and, in a node's spec, also the other announcers.
     """
 
     address: str
@@ -107,6 +109,7 @@ class ServiceAddress(Document, frozen=True):
     former: str = ""
     shared_with: tuple[str, ...] = ()
     bgp: bool = False
+    peers: tuple[str, ...] = ()
 
     @property
     def services(self) -> tuple[str, ...]:

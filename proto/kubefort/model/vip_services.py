@@ -42,14 +42,18 @@ class SharedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
 
 class AnnouncedAddress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
-    """A Service address of a BGP pool. If it is `leaving`, other nodes are to replace this one."""
+    """A Service address of a BGP pool. If it is `leaving`, other nodes are to replace this one.
+
+    `peers` are the other nodes that announce it, or did so lately, by their address in the same IP family.
+    """
 
     address: str
     local: bool = False
     leaving: bool = False
+    peers: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        _require_addresses(self.address)
+        _require_addresses(self.address, *self.peers)
 
 
 class ServicesFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

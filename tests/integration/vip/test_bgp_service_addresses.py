@@ -7,6 +7,7 @@ import functools
 import json
 import signal
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from kubefort.model.vip_services import SOCKET_PATH
 from kubefort_agent.host import Host
 from kubefort_agent.resources.undo import WithdrawServiceAddresses
 from kubefort_agent.vip.client import leave_services
+from kubefort_agent.vip.rerouted import GRACE_S
 
 from tests.support.bgp.fabric import Fabric
 from tests.support.netns.hosts import wait_for
@@ -113,6 +115,30 @@ def test_nodes_announce_what_they_can_forward_and_refuse_other_ports(rack: Rack)
             two.host.namespace, functools.partial(socket.create_connection, (backend, PORT), 5, (address, 0))
         ).close()
     assert two.status()["warnings"] == []
+
+
+def test_a_request_finishes_although_the_router_chooses_another_node(rack: Rack) -> None:
+    def announce_from(chosen: int) -> None:
+        for number, node in enumerate(rack.nodes):
+            peers = [rack.hosts[1 - number].address, *[rack.backend.address] * chosen]  # so that the rules change
+            entry = {"address": FOUR, "leaving": number != chosen, "peers": peers}
+            node.write((), announced=[entry])
+        wait_for(lambda: all("@begun" in host.inside("nft", "list", "ruleset") for host in rack.hosts), "the rules")
+        rack.router.wait_next_hops(PREFIXES[FOUR], rack.hosts[chosen])
+
+    def ask() -> int:
+        connection.sendall(b"?\n")
+        return int(connection.recv(9))
+
+    announce_from(0)
+    with inside(rack.client.namespace, lambda: socket.create_connection((FOUR, PORT), 5)) as connection:
+        assert ask() == rack.backend.number
+        announce_from(1)
+        assert ask() == rack.backend.number
+        time.sleep(GRACE_S + 0.2)
+        with pytest.raises(ConnectionResetError):
+            ask()
+    assert [node.status()["warnings"] for node in rack.nodes] == [[], []]
 
 
 @slow

@@ -48,7 +48,7 @@ class Services:
         self._group = ServiceGroup(run_dir, state_dir)
         self._group.configure(config, self._election.peers)
         self._rules = Rules(run_dir)
-        self._announcer, self._guarded = Announcer(), frozenset[str]()
+        self._announcer, self._guarded = Announcer(), dict[str, tuple[str, ...]]()
         self._kernel = Kernel()
         self._sockets: VrrpSockets | None = None
         self._responders: dict[tuple[str, int], Responder] = {}
@@ -178,10 +178,12 @@ class Services:
             second = peer.second_address if peer else (self._gateways or {}).get(address, b"")
             if len(gateway := node if len(node) == len(address) else second) == len(address):
                 gateways[address] = gateway
-        guarded = frozenset((*self._announcer.routes, *(each.address for each in self.config.announced or ())))
+        guarded = {address: self._guarded.get(address, ()) for address in self._announcer.routes}
+        guarded |= {each.address: each.peers for each in self.config.announced or ()}
         if gateways != self._gateways or previous != self._rules.forwarded or guarded != self._guarded:
             self._gateways, self._guarded = gateways, guarded
-            self._rules.want(ruleset(self.config.addresses, gateways, guarded), previous, self.config.unresponsive_s)
+            script = ruleset(self.config.addresses, gateways, guarded, self.config.source)
+            self._rules.want(script, previous, self.config.unresponsive_s)
             if self._rules.step(now):
                 self._decide_at = 0.0
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from kubefort.model.vip_services import SharedAddress
 from kubefort.system import syscalls
 
+from kubefort_agent.vip import rerouted
 from kubefort_agent.vip.codec import text
 from kubefort_agent.vip.drain import FORWARDED_DSCP, NFT
 from kubefort_agent.vip.realtime import log, spawn
@@ -27,14 +28,18 @@ _CONSEQUENCE = "unused ports are not refused, and connections break when an addr
 
 
 def ruleset(
-    addresses: Iterable[SharedAddress], gateways: Mapping[bytes, bytes], announced: Collection[str] = ()
+    addresses: Iterable[SharedAddress],
+    gateways: Mapping[bytes, bytes],
+    announced: Mapping[str, tuple[str, ...]],
+    source: str = "",
 ) -> str:
     """Build the script that replaces the rules.
 
-    `gateways` maps a Service address to that of its former holder. `announced` are the addresses of BGP pools.
+    `gateways` maps a Service address to that of its former holder. `announced` maps the addresses of BGP pools to
+    their peers, which reach this node at `source`.
     """
     usable = [each for each in addresses if each.interface]
-    return "".join(
+    tables = "".join(
         _table(
             family,
             [each for each in usable if (":" in each.address) == (size == 16)],
@@ -44,6 +49,7 @@ def ruleset(
         )
         for family, size in (("ip", 4), ("ip6", 16))
     )
+    return tables + rerouted.service_rules(TABLE, announced, source)
 
 
 def _table(
@@ -143,7 +149,7 @@ class Rules:
 
     def remove(self, announced: Collection[str] = ()) -> None:
         """Delete the rules, except those for addresses that remain announced, and wait for that."""
-        self.run(ruleset((), {}, announced))
+        self.run(ruleset((), {}, dict.fromkeys(announced, ())))
 
     def run(self, script: str) -> None:
         """Run a script, and wait for it."""

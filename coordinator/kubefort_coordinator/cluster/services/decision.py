@@ -97,7 +97,9 @@ def decide(
             coordinator.services.changed[address] = coordinator.monotonic()
         if entry.bgp:
             dropped = (node for node in (*entry.candidates, *entry.draining) if node in trusted)
-            new.append(_with_announcers(replace(entry, candidates=candidates), dropped, reports))
+            last = (*entry.candidates, *entry.draining) if changed else entry.peers
+            gone = tuple(node for node in last if node in trusted and node not in candidates)
+            new.append(_with_announcers(replace(entry, candidates=candidates, peers=gone), dropped, reports))
             continue
         if changed:
             # The time keeps the revision rising if the address was free in between, or the state was restored.

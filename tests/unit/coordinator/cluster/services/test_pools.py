@@ -200,12 +200,12 @@ def test_apply_changes_the_sessions_before_a_bgp_pool(coordinator: Coordinator, 
     assert [name for name, _ in steps.operations] == order
 
 
-def test_change_of_announcers_leaves_the_specs_of_the_others(coordinator: Coordinator) -> None:
+def test_announcers_know_each_other_and_those_that_the_last_change_dropped(coordinator: Coordinator) -> None:
     run_pass(coordinator, "w1", "w2")
-    before = coordinator.publisher.spec("w1")
-    run_pass(coordinator, "w1", "w3")
-    assert coordinator.publisher.spec("w1") == before
-    assert [(each.bgp, each.candidates) for each in before.service_addresses] == [(True, (NODES["w1"],))]
+    for _ in range(2):
+        run_pass(coordinator, "w1", "w3")
+        (entry,) = coordinator.publisher.spec("w3").service_addresses
+        assert (entry.bgp, entry.candidates, entry.peers) == (True, (NODES["w3"],), (NODES["w1"], NODES["w2"]))
     assert not coordinator.publisher.spec("w2").service_addresses
 
 
