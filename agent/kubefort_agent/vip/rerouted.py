@@ -67,7 +67,7 @@ def service_rules(table: str, peers: Mapping[str, tuple[str, ...]], source: str)
     """
     groups: dict[tuple[str, ...], list[str]] = {}
     for address, nodes in sorted(peers.items()):
-        if nodes and ":" not in address + source:
+        if source and ":" not in address + source:
             groups.setdefault(nodes, []).append(address)
     if not groups:
         return ""
@@ -80,14 +80,15 @@ def service_rules(table: str, peers: Mapping[str, tuple[str, ...]], source: str)
         + "".join(f"ip daddr set {node} dup to {node} " for node in nodes)
         + "drop"
         for nodes, addresses in groups.items()
+        if nodes
     )
-    # The first chain runs after the API's and before conntrack, the second between conntrack and DNAT.
+    # The first chain runs before the API's and before conntrack, the second between conntrack and DNAT.
     return f"""table ip {table} {{
   map begun {{ {key} : ipv4_addr; {size}; timeout {NEW_S}s; }}
   set seen {{ {key}; {size}; timeout 10s; }}
   set grace {{ {key}; {size}; timeout {GRACE_S}s; }}
   chain restore {{
-    type filter hook prerouting priority -290
+    type filter hook prerouting priority -310
     tcp flags & (syn | ack) == syn ip daddr {{ {ours} }} update @begun {{ {flow} : ip daddr }}
     {copy} ip daddr {source} tcp flags & syn == 0 ip daddr set {flow} map @begun
   }}

@@ -120,10 +120,11 @@ def test_nodes_announce_what_they_can_forward_and_refuse_other_ports(rack: Rack)
 def test_a_request_finishes_although_the_router_chooses_another_node(rack: Rack) -> None:
     def announce_from(chosen: int) -> None:
         for number, node in enumerate(rack.nodes):
-            peers = [rack.hosts[1 - number].address, *[rack.backend.address] * chosen]  # so that the rules change
+            peers = [rack.hosts[1 - number].address] if chosen else []  # at first, a node is the only announcer
             entry = {"address": FOUR, "leaving": number != chosen, "peers": peers}
             node.write((), announced=[entry])
-        wait_for(lambda: all("@begun" in host.inside("nft", "list", "ruleset") for host in rack.hosts), "the rules")
+        rule = "dup to" if chosen else "@begun"
+        wait_for(lambda: all(rule in host.inside("nft", "list", "ruleset") for host in rack.hosts), "the rules")
         rack.router.wait_next_hops(PREFIXES[FOUR], rack.hosts[chosen])
 
     def ask() -> int:
