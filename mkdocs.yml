@@ -64,6 +64,7 @@ nav:
       - tasks/upgrade-component.md
       - tasks/self-upgrade.md
       - tasks/reboots.md
+      - tasks/power.md
       - tasks/change-settings.md
       - tasks/automation.md
       - tasks/files.md

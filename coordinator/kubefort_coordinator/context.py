@@ -12,6 +12,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import StoreKind, VirtualIP
 from kubefort.model.health import HostHealth, Problem
+from kubefort.model.power import Bmc, PowerReading
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.system import files
@@ -100,6 +101,8 @@ class Coordinator:
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
         self.downloads = DownloadQueue()
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
+        self.power_readings: dict[str, tuple[Bmc, PowerReading]] = {}  # by host; see cluster/power.py
+        self.bmc_locks: defaultdict[tuple[str, int], asyncio.Lock] = defaultdict(asyncio.Lock)
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)
         self.remote_checks: RemoteChecks[Upgrade | VirtualIP | Bgp, tuple[Check, ...]] = RemoteChecks(

@@ -10,6 +10,7 @@ from typing import Annotated, Literal, NamedTuple, get_type_hints
 from kubefort.model.addons import POD_NETWORK, Addon
 from kubefort.model.bgp import AddressMode, Bgp
 from kubefort.model.document import Document
+from kubefort.model.power import Bmc, Fencing
 from kubefort.model.rollout_defaults import MAX_UNAVAILABLE, REBOOT_TIMEOUT_S
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
@@ -68,6 +69,8 @@ class HostEntry(Document, frozen=True):
     """Fields that override `kubelet` on this host."""
     kubelet_extra_args: dict[str, FlagValue] = {}
     """Flags that override `components.kubelet.extraArgs` on this host."""
+    bmc: Bmc | None = None
+    """The [BMC](../tasks/power.md) that switches this host's power."""
 
     @property
     def own_kubelet(self) -> HostKubelet:
@@ -452,6 +455,8 @@ class Cluster(Document, frozen=True):
     node_cidr_mask_size: Annotated[NodeCidrMaskSize, Setting(public=True)] = NodeCidrMaskSize()
     """[Size of each host's pod range](host-network.md#size-of-the-pod-subnet), which limits the numbers of hosts and of
     pods on each."""
+    fencing: Annotated[Fencing, Setting("at-once", on_hosts=False, public=True, adopt=True)] = Fencing()
+    """Unattended fencing of hosts that have a [BMC](../tasks/power.md)."""
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

@@ -11,6 +11,7 @@ from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
 from kubefort.model.power_record import PowerRecord
+from kubefort.model.power import Bmc
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import (
     Artifact,
@@ -354,6 +355,7 @@ class HostRecord(Document, frozen=True):
     previous_addresses: tuple[str, ...] = ()
     left_behind: bool = False
     power: PowerRecord = PowerRecord()
+    bmc: Bmc | None = None
 
     def identity(self, now: float) -> IdentityState:
         """Return whether the host's client certificate is valid, expired or revoked."""

@@ -1,0 +1,49 @@
+"""One call to a BMC, in a child process that gets the credentials on its standard input."""
+
+from __future__ import annotations
+
+import sys
+from typing import Literal
+
+from kubefort.errors import InvalidInput, KubefortError
+from kubefort.model import document
+from kubefort.model.document import Document
+from kubefort.model.power import Bmc, PowerFailure, PowerReading
+from kubefort.system import process
+
+TIMEOUT_S = 45.0
+"""The limit of a whole call. A BMC that does not answer at all fails sooner."""
+
+Action = Literal["read", "on", "off"]
+
+
+class PowerError(KubefortError):
+    """A BMC was not read, or a host was not switched. After "unreachable" or "bad-answer", it may still switch."""
+
+    def __init__(self, failure: PowerFailure, message: str, hint: str = "") -> None:
+        super().__init__(message, hint)
+        self.failure = failure
+
+
+class Request(Document, frozen=True):
+    """What to ask a BMC. `ca` is PEM. `uuid` is the host's system UUID, or "" if that identifies no single host."""
+
+    bmc: Bmc
+    password: bytes
+    ca: bytes = b""
+    uuid: str = ""
+    action: Action = "read"
+
+
+async def call(request: Request, timeout_s: float = TIMEOUT_S) -> PowerReading:
+    """Return what the BMC reported before any switching. Every failure is in the reading."""
+    command = (sys.executable, "-P", "-m", "kubefort_coordinator.clients.bmc.child")
+    try:
+        done = await process.run(*command, stdin=document.encode(request), timeout=timeout_s)
+        return document.decode(done.stdout, PowerReading, "answer")
+    except process.CommandFailed as error:  # its output is left out, because a library may quote a credential
+        if error.code is None:
+            return PowerReading(failure="unreachable", message=f"no complete answer in {timeout_s:.0f} s")
+        return PowerReading(failure="bad-answer", message=f"the BMC client ended with exit code {error.code}")
+    except InvalidInput:
+        return PowerReading(failure="bad-answer", message="the BMC client printed no result")

@@ -1,0 +1,74 @@
+"""The only way to a host's BMC. A machine is switched only after the same session has shown whose it is."""
+
+from __future__ import annotations
+
+from kubefort.errors import KubefortError
+from kubefort.model.power import PowerFailure, PowerReading, parse_address, uuid_forms
+from msgspec.structs import replace
+
+from kubefort_coordinator.clients.bmc.call import Action, PowerError, Request, call
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import HostRecord
+
+HINTS: dict[PowerFailure, str] = {
+    "no-bmc": "set the host's `bmc` in cluster.yaml, and run `kfctl apply`",
+    "unreachable": "check the host's `bmc.address`, and that every coordinator can reach it",
+    "login": "check the host's `bmc.username` and `bmc.passwordFile`, and that the user may switch the power",
+    "certificate": "set the host's `bmc.caFile` or `bmc.certificateSHA256`, and run `kfctl apply`",
+    "bad-answer": "check the host's `bmc.address`, and the log of the BMC",
+    "identity": "check the host's `bmc.address`; if no UUID is available, set `bmc.requireUUID: false`",
+}
+"""What to do about each failure."""
+
+
+async def read(coordinator: Coordinator, host: HostRecord) -> PowerReading:
+    """Ask the host's BMC. Never raises: a failure is in the reading. Only its `host_state` is about the host."""
+    return await _ask(coordinator, host, "read")
+
+
+def last_reading(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
+    """Return the newest reading of the host's current BMC since it was last switched, from memory."""
+    bmc, reading = coordinator.power_readings.get(host.name, (None, None))
+    return reading if bmc == host.bmc else None
+
+
+async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerReading:
+    """Tell the BMC to power the host on, or to cut its power, and return the reading from just before.
+
+    A machine that is already in that state is left alone. Only a later `read` shows that the BMC obeyed. Raises
+    PowerError, also if the machine is another host's or, for "off", if that is unknown and `requireUUID` is set.
+    """
+    action: Action = "on" if on else "off"
+    reading = await _ask(coordinator, host, action)
+    if reading.failure:
+        message = f"cannot power {action} {host.name}: {reading.message}"
+        raise PowerError(reading.failure, message, HINTS[reading.failure])
+    return reading
+
+
+async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> PowerReading:
+    if (bmc := host.bmc) is None or (address := parse_address(bmc.address)) is None:
+        return PowerReading(failure="no-bmc", message="the host has no BMC", time=coordinator.clock())
+    async with coordinator.bmc_locks[address.host, address.port]:
+        if action != "read":
+            await coordinator.records.store.durable()
+            coordinator.power_readings.pop(host.name, None)
+        asked = coordinator.clock()
+        try:
+            password = coordinator.pki.stored_file(bmc.password_file).rstrip(b"\r\n")
+            ca = coordinator.pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
+        except (KubefortError, OSError):
+            reading = PowerReading(failure="login", message="the coordinator does not have its password or CA file")
+        else:
+            reading = await call(Request(bmc, password, ca, _own_uuid(coordinator, host), action))
+        reading = replace(reading, time=asked, message=reading.message and f"BMC {bmc.address}: {reading.message}")
+        if action == "read":
+            coordinator.power_readings[host.name] = (bmc, reading)
+        return reading
+
+
+def _own_uuid(coordinator: Coordinator, host: HostRecord) -> str:
+    """Return the host's system UUID, or "" if another host reports it too."""
+    forms = uuid_forms(host.facts.product_uuid)
+    others = (each for each in coordinator.records.hosts() if each.name != host.name)
+    return "" if any(each.facts.product_uuid.lower() in forms for each in others) else host.facts.product_uuid
