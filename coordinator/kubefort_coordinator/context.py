@@ -11,12 +11,13 @@ from pathlib import Path
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import StoreKind, VirtualIP
-from kubefort.model.health import HostHealth, Problem
+from kubefort.model.health import HostHealth, Life, Problem
 from kubefort.model.power import Bmc, PowerReading
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.system import files
 from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FLEET_PORT
+from kubefort.v1.fleet_pb2 import ProbeHost
 
 from kubefort_coordinator.agents.budgets import HostBudgets
 from kubefort_coordinator.agents.log_relay import LogRelay
@@ -109,6 +110,7 @@ class Coordinator:
             self.publisher.notifier
         )
         self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
+        self.probes: RemoteChecks[ProbeHost, tuple[Life, str]] = RemoteChecks(self.publisher.notifier)
         self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
             self.publisher.notifier
         )

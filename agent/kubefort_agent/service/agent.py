@@ -21,7 +21,7 @@ from kubefort.system import log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
 from kubefort_agent import runmodes
-from kubefort_agent.host import Host, hold
+from kubefort_agent.host import Host, boot, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.host.routes import AddressWatch
 from kubefort_agent.reconcile.bgpwatch import BgpWatch
@@ -152,11 +152,11 @@ class Agent:
                 self._health.run(),
                 watch_reboot_required(self._report),
                 watch_neighbor_limit(self._report, self._host),
-                self._link.run(),
                 keep_valid(self._identity, self._source),
                 watchdog(self._status_line),
             )
         ]
+        tasks.append(link := asyncio.ensure_future(self._link.run()))
         addresses = AddressWatch(self._report.changed.set)  # an operator adds one, and at once asks to use it
         notify("READY=1")
         _log.info("ready", host=self.name, generation=self._specs.generation)
@@ -165,7 +165,10 @@ class Agent:
         failed = [task for task in tasks if task.done()]
         notify("STOPPING=1")
         for task in tasks:
-            task.cancel()
+            if task is not link:
+                task.cancel()
+        await self._source.announce_shutdown(boot.boot_id(self._root))
+        link.cancel()
         await asyncio.wait(tasks, timeout=5.0)
         self._reconciler.health.close()
         addresses.close()

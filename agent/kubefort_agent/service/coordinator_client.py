@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.spec import Artifact
-from kubefort.system import files, log
+from kubefort.system import files, log, shutdown
 from kubefort.system.files import sha256
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2
@@ -65,6 +65,16 @@ class CoordinatorClient(CoordinatorSource):
         """Send a CSR and return the agent's new client certificate (PEM)."""
         message = fleet_pb2.RenewIdentityRequest(csr=request)
         return (await self._call("a new client certificate", lambda stub: stub.RenewIdentity, message)).certificate
+
+    async def announce_shutdown(self, boot_id: str) -> None:
+        """Tell the coordinator if the host is powering off or rebooting. Gives up after `shutdown.ANNOUNCE_S`."""
+        try:
+            async with asyncio.timeout(shutdown.ANNOUNCE_S):
+                if self._stub() is not None and (kind := await shutdown.under_way()):
+                    message = fleet_pb2.AnnounceShutdownRequest(reboot=kind == "reboot", boot_id=boot_id)
+                    await self._call("an acknowledgement", lambda stub: stub.AnnounceShutdown, message)
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")
 
     async def artifact(self, artifact: Artifact) -> Path:
         target = self._directory / artifact.sha256

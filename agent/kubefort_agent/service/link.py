@@ -24,6 +24,7 @@ from kubefort.system import log
 from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2
 
+from kubefort_agent.host import signs_of_life
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.service import logs
@@ -65,6 +66,15 @@ async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
     """Show that the agent is alive, however long its check takes."""
     with contextlib.suppress(KubefortError), translated():
         await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
+
+
+async def _probe(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
+    life, detail = await signs_of_life.probe(asked.address, asked.ports, asked.controls)
+    try:
+        with translated():
+            await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=asked.id, life=life, detail=detail), timeout=TIMEOUT)
+    except KubefortError as error:
+        _log.warning("cannot report the probe of another host", address=asked.address, error=str(error))
 
 
 async def _send(
@@ -260,6 +270,8 @@ class Link:
         elif message.HasField("trust") and self._follow is not None:
             await self._follow(message.trust)
             self._report.changed.set()  # makes `_requests` notice the new files, and reconnect
+        elif message.HasField("probe"):
+            await _probe(stub, message.probe)
         elif message.HasField("keys"):
             try:
                 held = [

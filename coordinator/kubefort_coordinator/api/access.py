@@ -42,6 +42,8 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.FleetService/ReportChecks": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/ReportHealth": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/ReportKeys": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/ReportProbe": Access(hosts=True, audited=False),
+    "/kubefort.v1.FleetService/AnnounceShutdown": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/SendLog": Access(hosts=True, audited=False),
     "/kubefort.v1.FleetService/RenewIdentity": Access(hosts=True, role="viewer"),
     "/kubefort.v1.FleetService/GetTrust": Access(role="viewer", audited=False),

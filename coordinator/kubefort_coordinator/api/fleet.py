@@ -16,7 +16,7 @@ from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
-from kubefort.model.health import HostHealth
+from kubefort.model.health import HostHealth, Life
 from kubefort.model.host_files import secret_name, sources
 from kubefort.model.operation import OperationState
 from kubefort.model.routes import RouteTable
@@ -36,7 +36,7 @@ from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.api.transport.metering import CONNECTION
 from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.artifacts.downloads import RateLimiter, rate_limit
-from kubefort_coordinator.cluster import fleet_ca, self_upgrade, snapshots
+from kubefort_coordinator.cluster import announcements, fleet_ca, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.route_feed import Subscriber
@@ -82,6 +82,7 @@ class Fleet(FleetServiceServicer):
         self._coordinator.sessions.session(host).trusts = hello.hello.trusts[:64]
         self._coordinator.sessions.session(host).source = CALLER.get().address
         fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
+        announcements.clear(self._coordinator, host)
         with self._streams.track(host, hello.hello.ping_s) as stream:
             counted = self._coordinator.sessions.connected(host)
             routes = self._coordinator.routes.subscribe(held_routes, self._coordinator.publisher.notifier(host).notify)
@@ -205,6 +206,9 @@ class Fleet(FleetServiceServicer):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
         for id, names in self._coordinator.key_requests.pending(host).items():
             yield id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names))
+        for id, probe in self._coordinator.probes.pending(host).items():
+            asked = wire.ProbeHost(id=id, address=probe.address, ports=probe.ports, controls=probe.controls)
+            yield id, wire.ConnectResponse(probe=asked)
         for relay in self._coordinator.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
@@ -328,6 +332,18 @@ class Fleet(FleetServiceServicer):
         found = [(each.name, each.content) for each in request.secrets]
         self._coordinator.key_requests.answer(CALLER.get().name, request.id, found)
         return wire.ReportKeysResponse()
+
+    async def ReportProbe(self, request: wire.ReportProbeRequest, context: Any) -> wire.ReportProbeResponse:
+        life: Life = "alive" if request.life == "alive" else "gone" if request.life == "gone" else "unknown"
+        self._coordinator.probes.answer(CALLER.get().name, request.id, (life, request.detail[:100]))
+        return wire.ReportProbeResponse()
+
+    async def AnnounceShutdown(
+        self, request: wire.AnnounceShutdownRequest, context: Any
+    ) -> wire.AnnounceShutdownResponse:
+        host = CALLER.get().name
+        announcements.record(self._coordinator, host, "reboot" if request.reboot else "shutdown", request.boot_id)
+        return wire.AnnounceShutdownResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator

@@ -25,7 +25,7 @@ from kubefort_coordinator.context import Coordinator
 S = TypeVar("S", bound=type)
 
 MAX_REQUEST_BYTES = bounds.MAX_ANSWER_BYTES + 1024
-COSTS = {"Connect": 5, "SignCertificate": 2, "RenewIdentity": 30, "WatchOwnOperation": 10}
+COSTS = {"Connect": 5, "SignCertificate": 2, "RenewIdentity": 30, "WatchOwnOperation": 10, "AnnounceShutdown": 10}
 """The units for calls that sign, or write to the store. Any other call costs 1."""
 LOG_MESSAGE_COST = 8
 

@@ -28,6 +28,9 @@ MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
 BUSY_GRACE_S = 60.0
 """On a busy host, timeouts are an error only after they have lasted this long without a single answer."""
 
+Life = Literal["alive", "gone", "unknown"]
+"""The result of one host's probe of another."""
+
 
 class Reason(enum.StrEnum):
     """The kind of a Problem, for code, scripts and alert rules. docs/concepts/health.md describes each one."""

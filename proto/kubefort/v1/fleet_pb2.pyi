@@ -222,6 +222,7 @@ class ConnectResponse(_message.Message):
     TRUST_FIELD_NUMBER: _builtins.int
     PACE_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
     routes: _builtins.bytes
@@ -240,6 +241,8 @@ class ConnectResponse(_message.Message):
     def pace(self) -> Global___Pace: ...
     @_builtins.property
     def keys(self) -> Global___ReadKeys: ...
+    @_builtins.property
+    def probe(self) -> Global___ProbeHost: ...
     def __init__(
         self,
         *,
@@ -252,12 +255,13 @@ class ConnectResponse(_message.Message):
         trust: Global___Trust | None = ...,
         pace: Global___Pace | None = ...,
         keys: Global___ReadKeys | None = ...,
+        probe: Global___ProbeHost | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "probe", b"probe", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "probe", b"probe", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "routes", "log", "hold", "checks", "health", "trust", "pace", "keys"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "routes", "log", "hold", "checks", "health", "trust", "pace", "keys", "probe"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -574,6 +578,125 @@ class ReportKeysResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReportKeysResponse: _TypeAlias = ReportKeysResponse  # noqa: Y015
+
+@_typing.final
+class ProbeHost(_message.Message):
+    """Look for a sign of life on another host. Changes nothing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    CONTROLS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Identifies the answer."""
+    address: _builtins.str
+    """The host's IP address."""
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The kubelet's port, and then other HTTP ports."""
+
+    @_builtins.property
+    def controls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The IP addresses of running hosts. If none of them answers either, the result is "unknown"."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        ports: _abc.Iterable[_builtins.int] | None = ...,
+        controls: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "controls", b"controls", "id", b"id", "ports", b"ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProbeHost: _TypeAlias = ProbeHost  # noqa: Y015
+
+@_typing.final
+class ReportProbeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    LIFE_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    life: _builtins.str
+    """"alive", "gone" or "unknown". Any other value counts as "unknown"."""
+    detail: _builtins.str
+    """The evidence, for people."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        life: _builtins.str = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "id", b"id", "life", b"life"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportProbeRequest: _TypeAlias = ReportProbeRequest  # noqa: Y015
+
+@_typing.final
+class ReportProbeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportProbeResponse: _TypeAlias = ReportProbeResponse  # noqa: Y015
+
+@_typing.final
+class AnnounceShutdownRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REBOOT_FIELD_NUMBER: _builtins.int
+    BOOT_ID_FIELD_NUMBER: _builtins.int
+    reboot: _builtins.bool
+    """The host will start again by itself. Otherwise it powers off or halts."""
+    boot_id: _builtins.str
+    """The ID of the boot that ends."""
+    def __init__(
+        self,
+        *,
+        reboot: _builtins.bool = ...,
+        boot_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "reboot", b"reboot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AnnounceShutdownRequest: _TypeAlias = AnnounceShutdownRequest  # noqa: Y015
+
+@_typing.final
+class AnnounceShutdownResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AnnounceShutdownResponse: _TypeAlias = AnnounceShutdownResponse  # noqa: Y015
 
 @_typing.final
 class ReadLog(_message.Message):

@@ -166,6 +166,16 @@ class FleetServiceStub:
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysResponse.FromString,
                 _registered_method=True)
+        self.ReportProbe = channel.unary_unary(
+                '/kubefort.v1.FleetService/ReportProbe',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportProbeRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportProbeResponse.FromString,
+                _registered_method=True)
+        self.AnnounceShutdown = channel.unary_unary(
+                '/kubefort.v1.FleetService/AnnounceShutdown',
+                request_serializer=kubefort_dot_v1_dot_fleet__pb2.AnnounceShutdownRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_fleet__pb2.AnnounceShutdownResponse.FromString,
+                _registered_method=True)
         self.WatchOwnOperation = channel.unary_stream(
                 '/kubefort.v1.FleetService/WatchOwnOperation',
                 request_serializer=kubefort_dot_v1_dot_fleet__pb2.WatchOwnOperationRequest.SerializeToString,
@@ -255,6 +265,20 @@ class FleetServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportProbe(self, request, context):
+        """Answer a ProbeHost.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AnnounceShutdown(self, request, context):
+        """Announce that the caller's host is powering off or rebooting.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WatchOwnOperation(self, request, context):
         """Stream the state of the operation that changes the caller's host, until it finishes.
         """
@@ -319,6 +343,16 @@ def add_FleetServiceServicer_to_server(servicer, server):
                     servicer.ReportKeys,
                     request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportKeysResponse.SerializeToString,
+            ),
+            'ReportProbe': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportProbe,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.ReportProbeRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.ReportProbeResponse.SerializeToString,
+            ),
+            'AnnounceShutdown': grpc.unary_unary_rpc_method_handler(
+                    servicer.AnnounceShutdown,
+                    request_deserializer=kubefort_dot_v1_dot_fleet__pb2.AnnounceShutdownRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_fleet__pb2.AnnounceShutdownResponse.SerializeToString,
             ),
             'WatchOwnOperation': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchOwnOperation,
@@ -624,6 +658,60 @@ class FleetService:
             '/kubefort.v1.FleetService/ReportKeys',
             kubefort_dot_v1_dot_fleet__pb2.ReportKeysRequest.SerializeToString,
             kubefort_dot_v1_dot_fleet__pb2.ReportKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportProbe(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/ReportProbe',
+            kubefort_dot_v1_dot_fleet__pb2.ReportProbeRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.ReportProbeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AnnounceShutdown(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.FleetService/AnnounceShutdown',
+            kubefort_dot_v1_dot_fleet__pb2.AnnounceShutdownRequest.SerializeToString,
+            kubefort_dot_v1_dot_fleet__pb2.AnnounceShutdownResponse.FromString,
             options,
             channel_credentials,
             insecure,

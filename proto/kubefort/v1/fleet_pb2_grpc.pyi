@@ -88,6 +88,10 @@ class FleetServiceStub:
     """Answer a CheckHealth."""
     ReportKeys: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportKeysRequest, _fleet_pb2.ReportKeysResponse]
     """Answer a ReadKeys."""
+    ReportProbe: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.ReportProbeRequest, _fleet_pb2.ReportProbeResponse]
+    """Answer a ProbeHost."""
+    AnnounceShutdown: _grpc.UnaryUnaryMultiCallable[_fleet_pb2.AnnounceShutdownRequest, _fleet_pb2.AnnounceShutdownResponse]
+    """Announce that the caller's host is powering off or rebooting."""
     WatchOwnOperation: _grpc.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]
     """Stream the state of the operation that changes the caller's host, until it finishes."""
 
@@ -120,6 +124,10 @@ class FleetServiceAsyncStub(FleetServiceStub):
     """Answer a CheckHealth."""
     ReportKeys: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportKeysRequest, _fleet_pb2.ReportKeysResponse]  # type: ignore[assignment]
     """Answer a ReadKeys."""
+    ReportProbe: _aio.UnaryUnaryMultiCallable[_fleet_pb2.ReportProbeRequest, _fleet_pb2.ReportProbeResponse]  # type: ignore[assignment]
+    """Answer a ProbeHost."""
+    AnnounceShutdown: _aio.UnaryUnaryMultiCallable[_fleet_pb2.AnnounceShutdownRequest, _fleet_pb2.AnnounceShutdownResponse]  # type: ignore[assignment]
+    """Announce that the caller's host is powering off or rebooting."""
     WatchOwnOperation: _aio.UnaryStreamMultiCallable[_fleet_pb2.WatchOwnOperationRequest, _fleet_pb2.WatchOwnOperationResponse]  # type: ignore[assignment]
     """Stream the state of the operation that changes the caller's host, until it finishes."""
 
@@ -215,6 +223,22 @@ class FleetServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_fleet_pb2.ReportKeysResponse, _abc.Awaitable[_fleet_pb2.ReportKeysResponse]]:
         """Answer a ReadKeys."""
+
+    @_abc_1.abstractmethod
+    def ReportProbe(
+        self,
+        request: _fleet_pb2.ReportProbeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.ReportProbeResponse, _abc.Awaitable[_fleet_pb2.ReportProbeResponse]]:
+        """Answer a ProbeHost."""
+
+    @_abc_1.abstractmethod
+    def AnnounceShutdown(
+        self,
+        request: _fleet_pb2.AnnounceShutdownRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_fleet_pb2.AnnounceShutdownResponse, _abc.Awaitable[_fleet_pb2.AnnounceShutdownResponse]]:
+        """Announce that the caller's host is powering off or rebooting."""
 
     @_abc_1.abstractmethod
     def WatchOwnOperation(

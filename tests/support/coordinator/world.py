@@ -70,6 +70,7 @@ class Host:
     reports: bool = True
     health: HostHealth | None = field(default_factory=HostHealth)  # None: the agent does not answer
     fault: Callable[[NodeSpec, NodeStatus], NodeStatus] = lambda spec, status: status
+    sees: dict[str, str] = field(default_factory=dict)  # address → the result of a probe; others get no answer
     routes: RouteTable | None = None
     route_updates: list[RouteUpdate] = field(default_factory=list)
     secrets: dict[str, list[bytes]] | None = None  # name → every content that it had; None: the host fetches none
@@ -198,6 +199,11 @@ class Host:
                 if self.health is not None:
                     result = fleet_pb2.ReportHealthRequest(id=answer.health.id, health=document.encode(self.health))
                     await stub.ReportHealth(result, timeout=LONG)
+                continue
+            if answer.HasField("probe"):
+                if life := self.sees.get(answer.probe.address):
+                    seen = fleet_pb2.ReportProbeRequest(id=answer.probe.id, life=life, detail=life)
+                    await stub.ReportProbe(seen, timeout=LONG)
                 continue
             if answer.HasField("hold"):  # the call returns when the pause is over
                 background.start(_hold(stub, answer.hold.id))

@@ -286,6 +286,12 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 
+    def ReportProbe(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
+    def AnnounceShutdown(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
     def ReportKeys(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 

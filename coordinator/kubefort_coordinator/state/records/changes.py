@@ -7,6 +7,7 @@ from typing import Literal, TypedDict
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.power import Bmc
+from kubefort.model.power_record import PowerRecord
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
@@ -115,4 +116,5 @@ class HostChanges(TypedDict, total=False):
     leaving: bool
     previous_addresses: tuple[str, ...]
     left_behind: bool
+    power: PowerRecord
     bmc: Bmc | None

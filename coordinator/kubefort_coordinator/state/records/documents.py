@@ -10,8 +10,8 @@ from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
-from kubefort.model.power_record import PowerRecord
 from kubefort.model.power import Bmc
+from kubefort.model.power_record import PowerRecord
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import (
     Artifact,

@@ -60,6 +60,8 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("FleetService/ReportChecks", fleet_pb2.ReportChecksRequest(id="?", checks=b"[]"), AGENTS),
         ("FleetService/ReportHealth", fleet_pb2.ReportHealthRequest(id="?", health=b"{}"), AGENTS),
         ("FleetService/ReportKeys", fleet_pb2.ReportKeysRequest(id="?"), AGENTS),
+        ("FleetService/ReportProbe", fleet_pb2.ReportProbeRequest(id="?"), AGENTS),
+        ("FleetService/AnnounceShutdown", fleet_pb2.AnnounceShutdownRequest(), AGENTS),
         ("FleetService/SendLog", fleet_pb2.SendLogRequest(id="?"), AGENTS),
         ("FleetService/RenewIdentity", fleet_pb2.RenewIdentityRequest(csr="?"), AGENTS | READERS),
         ("FleetService/GetTrust", fleet_pb2.GetTrustRequest(), READERS),

@@ -86,6 +86,12 @@ class Coordinator(fleet_pb2_grpc.FleetServiceServicer):
     async def Holding(self, request: Any, context: Any) -> fleet_pb2.HoldingResponse:
         return fleet_pb2.HoldingResponse()
 
+    async def ReportProbe(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
+    async def AnnounceShutdown(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
+
     async def ReportKeys(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
 

@@ -1,0 +1,29 @@
+"""Store a host's announcement of its own shutdown or reboot, so that its absence is not taken for a failure."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec.structs import replace
+
+from kubefort_coordinator.context import Coordinator
+
+
+def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboot"], boot_id: str) -> None:
+    """Store an announcement. Nothing acts on a host without a BMC, so its announcement is dropped."""
+    host = coordinator.records.require_host(name)
+    if host.bmc is None or host.power.announced == kind:
+        return
+    power = replace(host.power, announced=kind, announced_at=coordinator.clock(), announced_boot_id=boot_id[:64])
+    coordinator.publisher.update_host(name, power=power)
+
+
+def clear(coordinator: Coordinator, name: str) -> None:
+    """Forget the announcement of a host whose agent connects. The agent that announced it exited afterwards.
+
+    The boot ID does not decide this, because a soft reboot keeps it.
+    """
+    power = coordinator.records.require_host(name).power
+    if power.announced:
+        power = replace(power, announced="", announced_at=0.0, announced_boot_id="")
+        coordinator.publisher.update_host(name, power=power)

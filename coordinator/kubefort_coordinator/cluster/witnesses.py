@@ -1,0 +1,95 @@
+"""Ask other hosts whether a host is alive. kubefort_agent.host.signs_of_life has the probe that they run."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import zlib
+from dataclasses import dataclass
+
+from kubefort.kubeadm import kubelet
+from kubefort.kubeadm.proxy import proxy_ports
+from kubefort.model import bgp
+from kubefort.model.health import Life
+from kubefort.v1 import fleet_pb2
+
+from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.state.records import HostRecord
+
+WITNESSES = 3
+TIMEOUT_S = 8.0
+"""Seconds to wait for a witness. Its probe takes about 4."""
+_ZONE = "topology.kubernetes.io/zone"
+
+
+@dataclass(frozen=True)
+class Statement:
+    """What one witness found. `detail` is for people."""
+
+    witness: str
+    life: Life
+    detail: str
+
+
+@dataclass(frozen=True)
+class Testimony:
+    """The statements of all hosts that were asked. As a string, it says who found what."""
+
+    statements: tuple[Statement, ...]
+
+    @property
+    def life(self) -> Life:
+        """Return "alive" if any witness says so, "gone" if there are witnesses and all say so, or else "unknown"."""
+        found = {each.life for each in self.statements}
+        return "alive" if "alive" in found else "gone" if found == {"gone"} else "unknown"
+
+    def __str__(self) -> str:
+        return "; ".join(f"from {each.witness}: {each.detail}" for each in self.statements) or "no host to ask"
+
+
+def choose(coordinator: Coordinator, host: HostRecord) -> list[HostRecord]:
+    """Return up to WITNESSES connected hosts, from different racks if possible, and first from the host's own.
+
+    The choice is stable, so that asking again does not bypass the one witness that sees the host. Only a host that has
+    left a probe unanswered, such as one with an older agent, makes way for others.
+    """
+    settings, sessions = coordinator.records.require_cluster().cluster.bgp, coordinator.sessions
+
+    def rack(of: HostRecord) -> tuple[str, ...]:
+        return of.labels.get(_ZONE, ""), *(peer.address for peer in bgp.peers_of(settings, of))
+
+    own, mute = rack(host), coordinator.probes.unanswered
+    now = time.monotonic()
+    candidates = [
+        (now - mute.get(each.name, now) >= TIMEOUT_S, rack(each), each)
+        for each in coordinator.hosts.members()
+        if each.name != host.name and not each.contested and sessions.session(each.name).connections
+    ]
+    candidates.sort(key=lambda each: (each[1] != own, zlib.crc32(f"{host.name} {each[2].name}".encode())))
+    chosen: list[HostRecord] = []
+    racks: set[tuple[str, ...]] = set()
+    while candidates and len(chosen) < WITNESSES:
+        best = min(candidates, key=lambda each: (each[0], each[1] in racks))
+        candidates.remove(best)
+        racks.add(best[1])
+        chosen.append(best[2])
+    return chosen
+
+
+async def probe(coordinator: Coordinator, host: HostRecord) -> Testimony:
+    """Have other hosts probe a host now. Takes about 4 seconds unless it is alive, and at most TIMEOUT_S."""
+    witnesses = choose(coordinator, host)
+    ports = (kubelet.PORT, *proxy_ports(coordinator.records.require_cluster().cluster)[:1])
+
+    async def ask(witness: HostRecord) -> Statement:
+        controls = [each.address for each in witnesses if each is not witness] or [witness.address]
+        question, started = fleet_pb2.ProbeHost(address=host.address, ports=ports, controls=controls), time.monotonic()
+        try:
+            life, detail = await coordinator.probes.ask(witness.name, question, TIMEOUT_S)
+        except TimeoutError:
+            return Statement(witness.name, "unknown", "its agent did not report a result")
+        if life == "gone" and time.monotonic() - started > TIMEOUT_S:  # this process was stalled
+            return Statement(witness.name, "unknown", "the result arrived too late")
+        return Statement(witness.name, life, detail)
+
+    return Testimony(tuple(await asyncio.gather(*map(ask, witnesses))))

@@ -1,0 +1,27 @@
+"""Find out whether systemd is stopping this process because the host powers off or reboots."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from kubefort.system.process import run
+
+ANNOUNCE_S = 2.0
+"""The most seconds for which announcing a shutdown may delay it."""
+
+_TARGETS: dict[str, Literal["shutdown", "reboot"]] = {
+    "poweroff.target": "shutdown",
+    "halt.target": "shutdown",
+    "reboot.target": "reboot",
+    "kexec.target": "reboot",
+    "soft-reboot.target": "reboot",
+}
+
+
+async def under_way() -> Literal["", "shutdown", "reboot"]:
+    """Return what the host is doing, or "" if it keeps running. Needs no D-Bus daemon. Raises CommandFailed."""
+    output = await run("systemctl", "list-jobs", "--no-legend", "--full", timeout=ANNOUNCE_S)
+    for words in map(str.split, output.stdout.splitlines()):
+        if words[2:3] == ["start"] and words[1] in _TARGETS:
+            return _TARGETS[words[1]]
+    return ""
