@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import msgspec
 import yaml
-from kubefort.config import kubectl_yaml, loader
+from kubefort.config import kubectl_yaml, loader, power
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
@@ -18,6 +18,7 @@ from kubefort.kubeadm.upgrades import newest_patch
 from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, HostEntry
 from kubefort.model.document import Object
 from kubefort.model.fleet import BRIEF_HOSTS
+from kubefort.model.host_files import with_stored_bmcs
 from kubefort.model.operation import AdoptArguments
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
@@ -78,6 +79,7 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
         raise Refused(
             f"no control-plane node has this host's name, {host}", "make sure that node names match host names"
         )
+    bmc_files = power.read(file.hosts, options.cluster_file.parent) if options.cluster_file else {}
     if dry_run:
         print_result(output, f"{options.cluster_file} matches this cluster", "dry-run", clusterFile=text)
         return
@@ -91,7 +93,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
                 for directory in options.bundles:
                     version = await bundles.add(client, directory, file.trusted_keys)
                     report.note(f"added the bundle for Kubernetes {version}")
-                operation = await client.start("adopt", arguments)
+                hosts = with_stored_bmcs(file.hosts, await client.store_files(bmc_files))
+                operation = await client.start("adopt", msgspec.structs.replace(arguments, hosts=hosts))
                 await join_first(client, host, address, options.ignored, report)
                 enrolled = {each.name for each in (await client.overview(BRIEF_HOSTS)).hosts}
                 await _invite(client, address, [each for each in file.hosts if each.name not in enrolled], report)

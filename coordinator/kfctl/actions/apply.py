@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
-from kubefort.config import addon_files, host_files, loader
+from kubefort.config import addon_files, host_files, loader, power
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import Cluster
@@ -102,7 +102,8 @@ async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArgumen
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
     content, parsed, current = await _read(client, file)
     addons = addon_files.read(replace(parsed, pod_network=(current or parsed).pod_network), file.parent)
-    stored = await client.store_files(host_files.read(parsed, file.parent, current) | addons, dry_run)
+    files = host_files.read(parsed, file.parent, current) | power.read(parsed.hosts, file.parent)
+    stored = await client.store_files(files | addons, dry_run)
     return await client.start_plan("apply", replace(flags, name=str(file), content=content, stored=stored), dry_run)
 
 

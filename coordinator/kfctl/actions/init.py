@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 
-from kubefort.config import addon_files, host_files, loader
+from kubefort.config import addon_files, host_files, loader, power
 from kubefort.config.loader import ClusterFile
 from kubefort.diagnosis import releases
 from kubefort.errors import InvalidInput, Refused
@@ -20,7 +20,7 @@ from kubefort.model.bundle import MANIFEST, read_manifest
 from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.health import ALLOW_WORKLOADS, COMPLETE_PHASE
-from kubefort.model.host_files import with_sources
+from kubefort.model.host_files import with_sources, with_stored_bmcs
 from kubefort.model.operation import BootstrapArguments, OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.spec import Node, NodeSpec
@@ -128,6 +128,7 @@ def read_input(options: InitOptions, note: Callable[[str], None]) -> tuple[Clust
         return ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), host
     file, warnings = loader.load(options.cluster_file)
     host_files.read(file, config_directory(options))
+    power.read(file.hosts, config_directory(options))
     addon_files.read(file, config_directory(options))
     bundles.require_signed(options.bundles, file.trusted_keys)
     for warning in warnings:
@@ -209,7 +210,8 @@ async def _operation(
             report.note(f"resuming: {earlier.title}")
             return await client.resume(earlier.id, options.ignored)
         report.note(f"restarting the unfinished bootstrap with new settings: {', '.join(changed) or 'hosts'}")
-    request = arguments(options, file, cluster, host)
+    hosts = with_stored_bmcs(file.hosts, await client.store_files(power.read(file.hosts, directory)))
+    request = arguments(options, replace(file, hosts=hosts), cluster, host)
     report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
     return await client.start("bootstrap", request)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from kubefort.config import addon_files, host_files, loader, strict_yaml
+from kubefort.config import addon_files, host_files, loader, power, strict_yaml
 from kubefort.config.flag_check import name_problems
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import newest_patch
@@ -20,6 +20,7 @@ async def validate(path: Path, bundle: Path | None) -> list[str]:
     content = loader.read(path)
     file, warnings = loader.parse(content, str(path))
     host_files.read(file, path.parent)
+    power.read(file.hosts, path.parent)
     addon_files.read(file, path.parent)
     version, binaries = pinned(file.kubernetes_version), dict[str, BundleArtifact]()
     if bundle is not None:

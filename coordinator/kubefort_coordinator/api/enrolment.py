@@ -234,6 +234,7 @@ class Enrolment(EnrolmentServiceServicer):
             untainted=declared.untainted,
             run_modes=entry.run_modes if entry else {},
             kubelet=entry.own_kubelet if entry else HostKubelet(),
+            bmc=entry.bmc if entry else None,
             key_step=cluster.rotation.done if cluster.rotation else "",
             overrides=cluster.overrides,
             ignored_checks=ignored,

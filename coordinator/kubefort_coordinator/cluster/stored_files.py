@@ -1,10 +1,13 @@
-"""The files for `files`, `registries`, `proxy` and `addons` of cluster.yaml. See kubefort.model.host_files."""
+"""The files for `files`, `registries`, `proxy`, `addons` and BMCs of cluster.yaml. See kubefort.model.host_files."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 from kubefort.errors import InvalidInput
 from kubefort.model import document, host_files
 from kubefort.model.cluster import Cluster
+from kubefort.model.power import Bmc
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import Records
@@ -12,9 +15,18 @@ from kubefort_coordinator.state.records import Records
 
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
     """Raise InvalidInput unless the coordinator has every file that the settings name."""
-    stored = coordinator.pki.stored_files()
     files = (*host_files.sources(cluster), *(source for each in cluster.all_addons for source in each.files))
-    for source in (*files, *host_files.references(document.encode(cluster).decode())):
+    _require(coordinator, (*files, *host_files.references(document.encode(cluster).decode())))
+
+
+def require_of_bmcs(coordinator: Coordinator, bmcs: Iterable[Bmc | None]) -> None:
+    """Raise InvalidInput unless the coordinator has the passwords and CAs of these BMCs."""
+    _require(coordinator, host_files.bmc_sources(bmcs))
+
+
+def _require(coordinator: Coordinator, sources: Iterable[str]) -> None:
+    stored = coordinator.pki.stored_files()
+    for source in sources:
         if not host_files.is_stored(source) or host_files.secret_name(source) not in stored:
             raise InvalidInput(
                 f"the coordinator does not have the file or secret {source}",
@@ -34,7 +46,7 @@ def in_use(records: Records) -> set[str]:
     texts = (
         records.cluster(),
         charts,
-        [host.fields for host in records.hosts()],
+        [(host.fields, host.bmc) for host in records.hosts()],
         [each.arguments for each in unfinished],
     )
     return set(map(host_files.secret_name, host_files.references(document.encode(texts).decode())))

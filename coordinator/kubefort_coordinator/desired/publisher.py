@@ -68,6 +68,7 @@ _ANONYMOUS = {
     "certificate_not_after": 0.0,
     "observed_generation": 0,
     "restored_generation": 0,
+    "bmc": None,
 }
 """The HostRecord fields that affect at most `node` and the BGP peers in a worker's spec. Workers with the same peers
 that differ only in these are rendered once."""

@@ -14,7 +14,7 @@ from kubefort_coordinator.operations.certs import import_signed, renew, rotate, 
 from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
 from kubefort_coordinator.operations.ha import confirm_restore, force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
-from kubefort_coordinator.operations.node import drain, labels, reboot
+from kubefort_coordinator.operations.node import drain, labels, power_settings, reboot
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, restart, settings
 from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key, service_pool
@@ -42,7 +42,7 @@ GROUPS: Mapping[str, tuple[OperationType, ...]] = {
     "vip": (move.OPERATION_TYPE, rotate_key.OPERATION_TYPE),
     "drain": (drain.DRAIN,),
     "cordon": (drain.CORDON, drain.UNCORDON),
-    "label": (labels.OPERATION_TYPE, service_pool.OPERATION_TYPE),
+    "label": (labels.OPERATION_TYPE, service_pool.OPERATION_TYPE, power_settings.OPERATION_TYPE),
     "snapshot": (
         snapshot.SAVE,
         snapshot.VERIFY,

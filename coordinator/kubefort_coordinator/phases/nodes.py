@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import COMPLETE_PHASE
+from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
@@ -132,5 +133,7 @@ class CompleteBootstrap(Phase):
         return "Mark the cluster as initialized"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.publisher.update_cluster(bootstrapped=True)
+        # The hosts' records have the BMCs now. Another machine that joins under the same name must not inherit one.
+        expected = tuple(replace(each, bmc=None) for each in coordinator.records.require_cluster().expected)
+        coordinator.publisher.update_cluster(bootstrapped=True, expected=expected)
         return DONE

@@ -134,14 +134,11 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     Raises InvalidInput if a file is unreadable or too large, a CA file has no certificate, a password is empty, or an
     authentication configuration has a mistake. `current` is the running cluster, if there is one.
     """
-    found = {name: _read(directory / name) for name in host_files.sources(cluster) if not host_files.is_stored(name)}
+    found = {
+        name: read_file(directory / name) for name in host_files.sources(cluster) if not host_files.is_stored(name)
+    }
     for name in (each.ca_file for each in cluster.registries.values() if each.ca_file in found):
-        from cryptography import x509
-
-        try:
-            x509.load_pem_x509_certificates(found[name])
-        except ValueError as error:
-            raise InvalidInput(f"{directory / name} has no valid PEM certificate", "check caFile") from error
+        require_certificates(directory / name, found[name])
     logins: tuple[Registry | Proxy, ...] = (*cluster.registries.values(), *([cluster.proxy] if cluster.proxy else []))
     for name in (each.password_file for each in logins if each.password_file in found):
         if not found[name].strip():
@@ -158,7 +155,18 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     return found
 
 
-def _read(path: Path) -> bytes:
+def require_certificates(path: Path, content: bytes) -> None:
+    """Raise InvalidInput unless the content of a `caFile` has a certificate."""
+    from cryptography import x509
+
+    try:
+        x509.load_pem_x509_certificates(content)
+    except ValueError as error:
+        raise InvalidInput(f"{path} has no valid PEM certificate", "check caFile") from error
+
+
+def read_file(path: Path) -> bytes:
+    """Return a file that cluster.yaml names. Raises InvalidInput if it is unreadable or too large."""
     try:
         with path.open("rb") as stream:
             content = stream.read(host_files.MAX_BYTES + 1)

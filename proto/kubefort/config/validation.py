@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kubefort.config import addons, bgp, cis, host_files, node_settings
+from kubefort.config import addons, bgp, cis, host_files, node_settings, power
 from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
@@ -130,6 +130,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += _pool(cluster, hosts)
     found += _snapshots(cluster.etcd_snapshots)
     found += _reboot_schedule(cluster.reboot_schedule)
+    found += (Problem(*each) for each in power.fencing_errors(cluster.fencing))
     found += _external(cluster)
     found += pod_problems + service_problems
     found += [*_mask_sizes(cluster)] or _pod_sizes(cluster, pods, len(hosts), layout)
@@ -540,6 +541,8 @@ def _hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
             if component not in components_of(host.role):
                 message = f"not configurable on a {host.role} host (expected {', '.join(components_of(host.role))})"
                 yield Problem(f"{path}.runModes.{component}", message, at_key=True)
+    bmcs = {f"hosts[{number}]": host.bmc for number, host in enumerate(hosts)}
+    yield from (Problem(*each) for each in power.bmc_errors(bmcs))
     yield from _across_hosts(hosts)
 
 

@@ -70,7 +70,7 @@ class HostEntry(Document, frozen=True):
     kubelet_extra_args: dict[str, FlagValue] = {}
     """Flags that override `components.kubelet.extraArgs` on this host."""
     bmc: Bmc | None = None
-    """The [BMC](../tasks/power.md) that switches this host's power."""
+    """The [BMC](../tasks/power.md) that switches this host's power. `null` removes it."""
 
     @property
     def own_kubelet(self) -> HostKubelet:
@@ -455,7 +455,7 @@ class Cluster(Document, frozen=True):
     node_cidr_mask_size: Annotated[NodeCidrMaskSize, Setting(public=True)] = NodeCidrMaskSize()
     """[Size of each host's pod range](host-network.md#size-of-the-pod-subnet), which limits the numbers of hosts and of
     pods on each."""
-    fencing: Annotated[Fencing, Setting("at-once", on_hosts=False, public=True, adopt=True)] = Fencing()
+    fencing: Annotated[Fencing, Setting("operation", on_hosts=False, public=True, adopt=True)] = Fencing()
     """Unattended fencing of hosts that have a [BMC](../tasks/power.md)."""
 
     @property

@@ -7,7 +7,7 @@ coordinator and replaces its name with a reference, `stored:ID`. So settings, sp
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import TypeVar
 from urllib.parse import urlsplit
@@ -15,7 +15,8 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from kubefort.model import document
-from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostFile, Registry, Role
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry, HostFile, Registry, Role
+from kubefort.model.power import Bmc
 
 C = TypeVar("C", bound=Cluster)
 
@@ -66,6 +67,21 @@ def sources(cluster: Cluster) -> tuple[str, ...]:
     found: dict[str, str] = {}
     with_sources(cluster, lambda source: found.setdefault(source, source))
     return tuple(found)
+
+
+def bmc_sources(bmcs: Iterable[Bmc | None]) -> list[str]:
+    """Return the names of the files of BMCs. They are not among `sources`, because no host may fetch them."""
+    return [source for each in bmcs if each for source in (each.password_file, each.ca_file) if source]
+
+
+def with_stored_bmcs(hosts: Iterable[HostEntry], stored: Mapping[str, str]) -> tuple[HostEntry, ...]:
+    """Return the hosts with the references in `stored` in place of the names of their BMCs' files."""
+
+    def new(bmc: Bmc) -> Bmc:
+        password, ca = (stored.get(each, each) for each in (bmc.password_file, bmc.ca_file))
+        return replace(bmc, password_file=password, ca_file=ca)
+
+    return tuple(replace(each, bmc=new(each.bmc)) if each.bmc else each for each in hosts)
 
 
 def mirror_logins(cluster: Cluster, name: str) -> dict[str, Registry]:

@@ -21,6 +21,7 @@ from kubefort.model.cluster import (
 )
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
+from kubefort.model.power import Bmc, Fencing
 from kubefort.model.service_addresses import ServiceLoadBalancer
 
 PhaseStatus = Literal["pending", "running", "done", "failed"]
@@ -343,6 +344,13 @@ class LabelArguments(Document, frozen=True):
 
     host: str
     change: NodeChange
+
+
+class PowerSettingsArguments(Document, frozen=True):
+    """Set or remove the BMCs of hosts, by name. A `fencing` of None stays as it is."""
+
+    bmcs: dict[str, Bmc | None] = {}
+    fencing: Fencing | None = None
 
 
 class RenewArguments(RolloutOptions, frozen=True):

@@ -14,10 +14,14 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from kubefort import __version__
 from kubefort.config.template import defaults
+from kubefort.model.power import Bmc
+from kubefort_coordinator.clients.bmc.call import Request
 
 import build
 import wheels
+from tests.lab.bmc import Protocol
 from tests.lab.shell import run
+from tests.support.bmc import UUID, running_bmc
 from tests.support.cluster.operator import package
 
 IMPORT_EVERYTHING = """
@@ -112,6 +116,21 @@ def test_tracebacks_show_the_source(root: Path) -> None:
 def test_pyroute2_finds_its_plugins(root: Path) -> None:
     code = "from pyroute2.netlink.rtnl.ifinfmsg import data_plugins; print(*data_plugins)"
     assert {"bond", "vlan"} <= set(python(root, code).split())
+
+
+@pytest.mark.parametrize("protocol", ["ipmi", "redfish"])
+def test_the_bmc_client_switches_an_emulator(root: Path, tmp_path: Path, protocol: Protocol) -> None:
+    with running_bmc(tmp_path, protocol) as emulator:
+        ca = emulator.ca_file.read_bytes() if protocol == "redfish" else b""
+        request = Request(Bmc(emulator.address, emulator.username, ""), emulator.password.encode(), ca, UUID, "off")
+        code = f"""
+import asyncio
+from kubefort.model.power import Bmc
+from kubefort_coordinator.clients.bmc.call import Request, call
+reading = asyncio.run(call({request!r}))
+print(reading.host_state, reading.message)
+"""
+        assert (python(root, code).strip(), emulator.requests()) == ("on", ["off"])
 
 
 def test_tls_trusts_the_cas_of_the_host(root: Path) -> None:

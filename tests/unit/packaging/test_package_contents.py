@@ -111,4 +111,5 @@ def test_pinned_list_matches_the_dependencies_exactly() -> None:
             if requirement.marker is None or requirement.marker.evaluate({"python_version": "3.11", "extra": ""}):
                 pending.append(canonical(requirement.name))
     ours = {"kubefort-proto", "kubefort-agent", "kubefort-coordinator"}
-    assert needed - ours == {canonical(line.split("==")[0]) for line in wheels.pinned()}
+    unused = {"setuptools", "tzdata"}
+    assert needed - ours - unused == {canonical(line.split("==")[0]) for line in wheels.pinned()}

@@ -34,6 +34,7 @@ from kubefort.model.operation import (
     ConvertArguments,
     LoadBalancerArguments,
     NodeChange,
+    PowerSettingsArguments,
     ServicePoolArguments,
     SetAddressArguments,
     StoreArguments,
@@ -89,6 +90,7 @@ def changes(
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
     found = Changes()
+    _power_settings(found, cluster, members, file, named)
     cluster, members = _addresses(found, cluster, members, file)
     # Sessions come before the BGP pools that need them, and go after them.
     needs_sessions = bool(file.service_load_balancer and file.service_load_balancer.ranges("bgp"))
@@ -130,6 +132,22 @@ def _pool_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[
     for pool in settings.pools if settings and "bgp" in named else ():
         for ipv6 in {":" in each for each in pool.addresses} & (old - new) if pool.mode == "bgp" else ():
             yield f"bgp: the pool {pool.name} needs an IPv{6 if ipv6 else 4} peer: keep one, or remove the pool too"
+
+
+def _power_settings(
+    found: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named
+) -> None:
+    """Add the operation that records BMCs and `fencing`. It is first, because the others can wait for a dead host."""
+    current = {host.name: host.bmc for host in members}
+    entries = zip(file.hosts, named.get("hosts") or (), strict=True)
+    bmcs = {each.name: each.bmc for each, explicit in entries if "bmc" in explicit and each.bmc != current[each.name]}
+    for name, bmc in bmcs.items():
+        found.note_each(f"hosts.{name}.bmc", current[name], bmc)
+    fencing = file.fencing if "fencing" in named else cluster.fencing
+    found.note_each("fencing", cluster.fencing, fencing)
+    if bmcs or fencing != cluster.fencing:
+        arguments = PowerSettingsArguments(bmcs, fencing if fencing != cluster.fencing else None)
+        found.operations.append(("power-settings", arguments))
 
 
 def _addresses(

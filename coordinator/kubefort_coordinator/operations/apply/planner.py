@@ -27,6 +27,7 @@ from kubefort_coordinator.engine.planner import Planner, Steps
 from kubefort_coordinator.operations.addresses import set_address
 from kubefort_coordinator.operations.apply import version
 from kubefort_coordinator.operations.ha import store
+from kubefort_coordinator.operations.node import power_settings
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, settings
 from kubefort_coordinator.operations.vip import service_pool
 
@@ -34,6 +35,7 @@ _KINDS = {
     kind.name: kind
     for kind in (
         addons.OPERATION_TYPE,
+        power_settings.OPERATION_TYPE,
         convert.OPERATION_TYPE,
         settings.OPERATION_TYPE,
         set_address.OPERATION_TYPE,
@@ -60,6 +62,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
     file = host_files.with_sources(with_secrets(file, coordinator), lambda source: arguments.stored.get(source, source))
+    file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
     named = loader.explicit_settings(arguments.content, arguments.name)
     effective, hosts = in_effect(cluster, coordinator.hosts.members())
     found = changes(effective, coordinator.store_kind, hosts, file, named)

@@ -42,6 +42,7 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
         return file
     known, stored = _with_references(coordinator)[1], coordinator.pki.stored_files()
     files = (*host_files.sources(file), *file.pod_network_manifests, *(f for each in file.addons for f in each.files))
+    files += (*host_files.bmc_sources(each.bmc for each in file.hosts),)
     known |= {each: each for each in files if host_files.secret_name(each) in stored}
 
     def value(keys: Keys, text: str) -> str:
@@ -105,9 +106,8 @@ def _follows(cluster: Cluster, members: list[HostRecord]) -> bool:
 
 def _entry(cluster: Cluster, host: HostRecord) -> HostEntry:
     modes = {name: mode for name, mode in run_modes(cluster, host).items() if mode != cluster.component(name).run_mode}
-    return HostEntry(
-        host.name, host.role, host.address, host.labels, host.taints, modes, host.kubelet.fields, host.kubelet.flags
-    )
+    kubelet = host.kubelet.fields, host.kubelet.flags
+    return HostEntry(host.name, host.role, host.address, host.labels, host.taints, modes, *kubelet, host.bmc)
 
 
 def _all_fields(value: object) -> Any:

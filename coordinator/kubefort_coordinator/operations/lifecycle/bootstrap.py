@@ -123,6 +123,7 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, n
 
 def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     stored_files.require(coordinator, arguments.cluster)
+    stored_files.require_of_bmcs(coordinator, (each.bmc for each in arguments.hosts))
     given = {name: external_ca.read(each) for name, each in arguments.cluster.certificate_authorities.items()}
     coordinator.pki.ensure_cluster_keys(arguments.cluster.key_algorithm, given)
     keys = (VipKey(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
@@ -152,6 +153,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
                     taints=entry.taints,
                     run_modes=entry.run_modes,
                     kubelet=kubelet,
+                    bmc=entry.bmc,
                 )
             )
 

@@ -14,7 +14,7 @@ from kubefort.model.operation import DrainSettings, ResetArguments
 from kubefort.system.paths import SNAPSHOTS
 
 from kubefort_coordinator.clients.etcd.quorum import fault_tolerance_warning, quorum, remove_blocker, without_quorum
-from kubefort_coordinator.cluster import cordon, snapshots, vip
+from kubefort_coordinator.cluster import cordon, snapshots, stored_files, vip
 from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
 from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.cluster.services.keys import mark_exposed
@@ -207,6 +207,9 @@ class DeleteHost(Phase):
                 coordinator.records.delete_cluster()
         if coordinator.records.cluster() is None:
             coordinator.pki.retire_cluster()
+        elif host is not None and host.bmc:
+            stored_files.prune(coordinator)
+        coordinator.power_readings.pop(self.host, None)
         coordinator.sessions.forget(self.host)
         return DONE
 
