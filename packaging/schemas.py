@@ -28,6 +28,7 @@ from kubefort.model.health import HostHealth
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
+from kubefort.model.power import PowerReading
 from kubefort.model.restore import RestorePlan
 from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
@@ -66,6 +67,7 @@ DOCUMENTS: dict[str, Any] = {
     "wire/log-lines": tuple[LogLine, ...],
     "wire/overview": Overview,
     "wire/etcd-status": EtcdStatus,
+    "wire/power-reading": PowerReading,
     "wire/host-query": HostQuery,
     "wire/operation-state": OperationState,
     "wire/plan": Plan,

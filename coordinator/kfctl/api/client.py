@@ -20,6 +20,7 @@ from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.phases import with_phases
+from kubefort.model.power import PowerReading
 from kubefort.model.status import Event
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2 as wire
@@ -152,6 +153,10 @@ class Client:
     async def etcd_status(self) -> EtcdStatus:
         answer = await self._call(self._stub.GetEtcdStatus(wire.GetEtcdStatusRequest(), timeout=REQUEST_TIMEOUT_S))
         return document.decode(answer.status, EtcdStatus, "the status of etcd")
+
+    async def power(self, host: str) -> PowerReading:
+        answer = await self._call(self._stub.GetPower(wire.GetPowerRequest(name=host), timeout=START_S))
+        return document.decode(answer.reading, PowerReading, "the power state")
 
     async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)

@@ -26,6 +26,7 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.cli.rollout_options import drain_options, rollout_options
+from kfctl.commands.power import fence, power
 from kfctl.commands.restart import reboot
 
 
@@ -35,6 +36,8 @@ def command() -> None:
 
 
 command.add_command(reboot)
+command.add_command(power)
+command.add_command(fence)
 
 
 @command.command()

@@ -55,6 +55,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/ResumeOperation": Access(role="operator"),
     "/kubefort.v1.ControlService/GetOverview": Access(role="viewer", audited=False),
     "/kubefort.v1.ControlService/GetEtcdStatus": Access(role="viewer", audited=False),
+    "/kubefort.v1.ControlService/GetPower": Access(role="admin"),
     "/kubefort.v1.ControlService/WatchEvents": Access(role="viewer", audited=False),
     "/kubefort.v1.ControlService/ReadLog": Access(role="operator", audited=False),
     "/kubefort.v1.ControlService/CreateToken": Access(role="operator"),

@@ -18,6 +18,7 @@ from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
+from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
 from kubefort.pki import identity
 from kubefort.pki.ca import CERTIFICATE_LIFETIME
@@ -27,7 +28,7 @@ from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.overview import Overviews
-from kubefort_coordinator.cluster import bundle_admission, etcd_status
+from kubefort_coordinator.cluster import bundle_admission, etcd_status, power_guards
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
@@ -58,6 +59,9 @@ class Control(ControlServiceServicer):
         kind = self._runner.kind(request.kind)
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
         await kind.precheck(self._coordinator)
+        if await kind.live_check(arguments, self._coordinator):
+            unchanged = OperationState("", kind.name, kind.title(arguments), "succeeded", ())
+            return wire.StartOperationResponse(operation=document.encode(unchanged))
         operator = f"operator/{CALLER.get().name}"
         state = await off_loop.run(
             lambda: self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
@@ -114,6 +118,11 @@ class Control(ControlServiceServicer):
 
     async def GetEtcdStatus(self, request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
         return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(self._coordinator)))
+
+    async def GetPower(self, request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:
+        host = self._coordinator.records.require_host(request.name)
+        reading = await power_guards.require_reading(self._coordinator, host, "status")
+        return wire.GetPowerResponse(reading=document.encode(reading))
 
     async def WatchEvents(
         self, request: wire.WatchEventsRequest, context: Any

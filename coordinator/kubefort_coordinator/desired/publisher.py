@@ -13,6 +13,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.bgp import peers_of
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.document import encode
+from kubefort.model.power_record import PowerRecord
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import Artifact, NodeSpec, Stage
 from kubefort.model.status import Facts
@@ -69,6 +70,7 @@ _ANONYMOUS = {
     "observed_generation": 0,
     "restored_generation": 0,
     "bmc": None,
+    "power": PowerRecord(),
 }
 """The HostRecord fields that affect at most `node` and the BGP peers in a worker's spec. Workers with the same peers
 that differ only in these are rendered once."""

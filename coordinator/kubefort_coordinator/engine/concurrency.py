@@ -10,19 +10,20 @@ Interruption = Literal["concurrent", "queue", "refuse", "interrupt"]
 new operation does not start; interrupt: the running operation is aborted."""
 
 TABLE = """\
-| running / new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | label | snapshot | restore |
-|---|---|---|---|---|---|---|---|---|---|---|---|
-| bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | concurrent | refuse |
-| join | refuse, concurrent | queue, concurrent | interrupt, concurrent | refuse | refuse | concurrent | queue, concurrent | queue, concurrent | queue, concurrent | concurrent | interrupt |
-| reset | refuse | queue | interrupt, queue | refuse | refuse | queue | refuse, concurrent | refuse, concurrent | refuse, concurrent | concurrent | interrupt |
-| upgrade | refuse | queue | refuse | refuse | refuse | refuse | refuse | refuse | concurrent | concurrent | interrupt |
-| rolling | refuse | queue | refuse | refuse | refuse | refuse | concurrent | concurrent | concurrent | concurrent | interrupt |
-| vip | refuse | concurrent | interrupt | queue | queue | queue | concurrent | concurrent | concurrent | concurrent | interrupt |
-| drain | refuse | queue, concurrent | interrupt, concurrent | refuse | concurrent | concurrent | interrupt, concurrent | interrupt, concurrent | concurrent | concurrent | interrupt |
-| cordon | queue | queue, concurrent | queue, concurrent | queue | concurrent | concurrent | queue, concurrent | queue, concurrent | concurrent | concurrent | interrupt |
-| label | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt |
-| snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
-| restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse |
+| running / new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | label | snapshot | restore | power |
+|---|---|---|---|---|---|---|---|---|---|---|---|---|
+| bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | concurrent | refuse | concurrent |
+| join | refuse, concurrent | queue, concurrent | interrupt, concurrent | refuse | refuse | concurrent | queue, concurrent | queue, concurrent | queue, concurrent | concurrent | interrupt | concurrent |
+| reset | refuse | queue | interrupt, queue | refuse | refuse | queue | refuse, concurrent | refuse, concurrent | refuse, concurrent | concurrent | interrupt | concurrent |
+| upgrade | refuse | queue | refuse | refuse | refuse | refuse | refuse | refuse | concurrent | concurrent | interrupt | concurrent |
+| rolling | refuse | queue | refuse | refuse | refuse | refuse | concurrent | concurrent | concurrent | concurrent | interrupt | concurrent |
+| vip | refuse | concurrent | interrupt | queue | queue | queue | concurrent | concurrent | concurrent | concurrent | interrupt | concurrent |
+| drain | refuse | queue, concurrent | interrupt, concurrent | refuse | concurrent | concurrent | interrupt, concurrent | interrupt, concurrent | concurrent | concurrent | interrupt | concurrent |
+| cordon | queue | queue, concurrent | queue, concurrent | queue | concurrent | concurrent | queue, concurrent | queue, concurrent | concurrent | concurrent | interrupt | concurrent |
+| label | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt | concurrent |
+| snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
+| restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse | concurrent |
+| power | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | refuse, concurrent |
 """  # noqa: E501
 """If a cell has two values, the first applies if both operations affect the same host, and the second otherwise."""
 

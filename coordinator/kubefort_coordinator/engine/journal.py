@@ -22,6 +22,8 @@ OVERRIDES = {
     "cordon": ("uncordon",),
     "drain": ("cordon", "uncordon"),
     "uncordon": ("cordon", "drain"),
+    "node-power": ("node-fence",),
+    "node-fence": ("node-power",),
     "addons": ("repair-addons",),
     "etcd-restore": ("defragment-etcd", "rebuild-etcd"),
 }

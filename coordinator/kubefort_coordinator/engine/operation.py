@@ -15,6 +15,10 @@ async def _nothing(arguments: Any, coordinator: Coordinator) -> tuple[str, ...]:
     return ()
 
 
+async def _needed(arguments: Any, coordinator: Coordinator) -> bool:
+    return False
+
+
 async def _ready(coordinator: Coordinator) -> None:
     return None
 
@@ -30,6 +34,7 @@ class OperationType:
         hosts: Returns the hosts that the operation affects.
         phases: Returns the phases, in order.
         precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
+        live_check: Does the work of `check` and `satisfied` that requires a query, for an operator's request.
         resolve: Returns the arguments to journal, with the hosts and their order filled in. Changes nothing.
         satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
         check: Raises if the operation must not start. Changes nothing. For slow work, see util.off_loop.
@@ -52,6 +57,7 @@ class OperationType:
     hosts: Callable[[Any], tuple[str, ...]]
     phases: Callable[[Any, Coordinator], tuple[Phase, ...]]
     precheck: Callable[[Coordinator], Awaitable[None]] = _ready
+    live_check: Callable[[Any, Coordinator], Awaitable[bool]] = _needed
     resolve: Callable[[Any, Coordinator], Any] = lambda arguments, coordinator: arguments
     satisfied: Callable[[Any, Coordinator], bool] = lambda arguments, coordinator: False
     check: Callable[[Any, Coordinator], None] = lambda arguments, coordinator: None

@@ -14,7 +14,7 @@ from kubefort_coordinator.operations.certs import import_signed, renew, rotate, 
 from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
 from kubefort_coordinator.operations.ha import confirm_restore, force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
-from kubefort_coordinator.operations.node import drain, labels, power_settings, reboot
+from kubefort_coordinator.operations.node import drain, fence, labels, power, power_settings, reboot
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, restart, settings
 from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key, service_pool
@@ -56,6 +56,7 @@ GROUPS: Mapping[str, tuple[OperationType, ...]] = {
         confirm_restore.OPERATION_TYPE,
     ),
     "restore": (restore.OPERATION_TYPE, restore_cluster.OPERATION_TYPE, relocate.OPERATION_TYPE),
+    "power": (power.OPERATION_TYPE, fence.OPERATION_TYPE),
 }
 OPERATION_TYPES: Mapping[str, OperationType] = {kind.name: kind for kinds in GROUPS.values() for kind in kinds}
 PLANNERS: Mapping[str, Planner] = {each.name: each for each in (apply.PLANNER, multi_minor.PLANNER)}

@@ -17,6 +17,7 @@ Purpose = Literal[
     "new-address",
     "paused-not-converged",
     "reboot",
+    "returned",
     "service-addresses",
     "snapshot-copy",
 ]

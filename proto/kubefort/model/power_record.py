@@ -13,7 +13,7 @@ class PowerArguments(Document, frozen=True):
     """Switch a host's power through its BMC.
 
     Attributes:
-        force: Switch it off even if etcd would lose quorum.
+        force: Switch it off even if etcd would lose quorum, and on even if a fence has not deleted its pods.
         unattended: The coordinator decided this by itself. Powering on then sets `PowerRecord.powered_on_at`.
     """
 
@@ -66,6 +66,7 @@ class PowerRecord(Document, frozen=True):
         powered_on_at: When the host was last powered on unattended. `kfctl node power on` clears it.
         held_off: The host failed again after that, and stays off until an operator powers it on.
         switched_by: The ID of the operation that last saw the host off. A resumed cycle does not switch it off again.
+        on_at: When Kubefort last powered the host on, for anyone. The host may still be booting.
     """
 
     off_by: str = ""
@@ -77,3 +78,4 @@ class PowerRecord(Document, frozen=True):
     powered_on_at: float = 0.0
     held_off: bool = False
     switched_by: str = ""
+    on_at: float = 0.0

@@ -70,6 +70,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusResponse.FromString,
                 _registered_method=True)
+        self.GetPower = channel.unary_unary(
+                '/kubefort.v1.ControlService/GetPower',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.GetPowerRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.GetPowerResponse.FromString,
+                _registered_method=True)
         self.WatchEvents = channel.unary_stream(
                 '/kubefort.v1.ControlService/WatchEvents',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.WatchEventsRequest.SerializeToString,
@@ -205,6 +210,13 @@ class ControlServiceServicer:
 
     def GetEtcdStatus(self, request, context):
         """Ask the etcd members for their status and their leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetPower(self, request, context):
+        """Ask a host's BMC for the power state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -361,6 +373,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.GetEtcdStatus,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.GetEtcdStatusResponse.SerializeToString,
+            ),
+            'GetPower': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetPower,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.GetPowerRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.GetPowerResponse.SerializeToString,
             ),
             'WatchEvents': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchEvents,
@@ -638,6 +655,33 @@ class ControlService:
             '/kubefort.v1.ControlService/GetEtcdStatus',
             kubefort_dot_v1_dot_control__pb2.GetEtcdStatusRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.GetEtcdStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPower(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/GetPower',
+            kubefort_dot_v1_dot_control__pb2.GetPowerRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.GetPowerResponse.FromString,
             options,
             channel_credentials,
             insecure,

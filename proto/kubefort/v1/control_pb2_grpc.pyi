@@ -47,6 +47,8 @@ class ControlServiceStub:
     """Return the state of the cluster, its hosts and its operations."""
     GetEtcdStatus: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetEtcdStatusRequest, _control_pb2.GetEtcdStatusResponse]
     """Ask the etcd members for their status and their leader."""
+    GetPower: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetPowerRequest, _control_pb2.GetPowerResponse]
+    """Ask a host's BMC for the power state."""
     WatchEvents: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchEventsRequest, _control_pb2.WatchEventsResponse]
     """Stream events, oldest first. With follow, keep streaming new events."""
     ReadLog: _grpc.UnaryStreamMultiCallable[_control_pb2.ReadLogRequest, _control_pb2.ReadLogResponse]
@@ -96,6 +98,8 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Return the state of the cluster, its hosts and its operations."""
     GetEtcdStatus: _aio.UnaryUnaryMultiCallable[_control_pb2.GetEtcdStatusRequest, _control_pb2.GetEtcdStatusResponse]  # type: ignore[assignment]
     """Ask the etcd members for their status and their leader."""
+    GetPower: _aio.UnaryUnaryMultiCallable[_control_pb2.GetPowerRequest, _control_pb2.GetPowerResponse]  # type: ignore[assignment]
+    """Ask a host's BMC for the power state."""
     WatchEvents: _aio.UnaryStreamMultiCallable[_control_pb2.WatchEventsRequest, _control_pb2.WatchEventsResponse]  # type: ignore[assignment]
     """Stream events, oldest first. With follow, keep streaming new events."""
     ReadLog: _aio.UnaryStreamMultiCallable[_control_pb2.ReadLogRequest, _control_pb2.ReadLogResponse]  # type: ignore[assignment]
@@ -184,6 +188,14 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetEtcdStatusResponse, _abc.Awaitable[_control_pb2.GetEtcdStatusResponse]]:
         """Ask the etcd members for their status and their leader."""
+
+    @_abc_1.abstractmethod
+    def GetPower(
+        self,
+        request: _control_pb2.GetPowerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.GetPowerResponse, _abc.Awaitable[_control_pb2.GetPowerResponse]]:
+        """Ask a host's BMC for the power state."""
 
     @_abc_1.abstractmethod
     def WatchEvents(

@@ -26,6 +26,7 @@ from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
+from kubefort.model.power import PowerReading
 from kubefort.model.overview import Overview
 from kubefort.model.status import Event, Facts
 from kubefort.pki import identity
@@ -143,6 +144,10 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def GetEtcdStatus(self, request: Any, context: Any) -> control_pb2.GetEtcdStatusResponse:
         await self._note("GetEtcdStatus", request, context)
         return control_pb2.GetEtcdStatusResponse(status=document.encode(self.etcd))
+
+    async def GetPower(self, request: Any, context: Any) -> control_pb2.GetPowerResponse:
+        await self._note("GetPower", request, context)
+        return control_pb2.GetPowerResponse(reading=document.encode(PowerReading("on", "matches", trusted=True)))
 
     async def StartOperation(self, request: Any, context: Any) -> control_pb2.StartOperationResponse:
         await self._note("StartOperation", request, context)

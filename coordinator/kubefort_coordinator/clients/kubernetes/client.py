@@ -279,9 +279,12 @@ class KubernetesClient:
             raise
         return True
 
-    async def delete_exactly(self, kind: str, name: str, namespace: str, api_version: str, uid: str) -> None:
+    async def delete_exactly(
+        self, kind: str, name: str, namespace: str, api_version: str, uid: str, *, force: bool = False
+    ) -> None:
         """Delete an object and its dependents, unless it is gone or another object has taken its name."""
-        options = {"propagationPolicy": "Background", "preconditions": {"uid": uid}}
+        options: Object = {"propagationPolicy": "Background", "preconditions": {"uid": uid}}
+        options |= {"gracePeriodSeconds": 0} if force else {}
         try:
             await self.request("DELETE", await self._served_path(api_version, kind, namespace, name), options)
         except ApiError as error:

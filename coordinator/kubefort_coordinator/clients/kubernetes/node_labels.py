@@ -9,6 +9,8 @@ from kubefort.model.spec import Node
 from kubefort.model.status import CONTAINERD_SOCKET, NodeStatus
 from kubefort.model.versions import NO_BALANCERS, ROLE_KEYS, parse, rules
 
+from kubefort_coordinator.clients.kubernetes import out_of_service
+
 CRI_SOCKET = "kubeadm.alpha.kubernetes.io/cri-socket"
 _ROLE_TAINTS = tuple(f"{key}:NoSchedule" for key in ROLE_KEYS)
 
@@ -18,8 +20,9 @@ def label_change_patch(current: Object, change: NodeChange) -> Object:
     present = current["metadata"].get("labels") or {}
     labels = {key: value for key, value in change.labels.items() if present.get(key) != value}
     taints = list((current.get("spec") or {}).get("taints") or [])
-    remaining = [taint for taint in taints if not _named(taint["key"], taint["effect"], change.untaint)]
-    merged = merge_taints(remaining, [_object(taint) for taint in change.taints])
+    fenced = [taint for taint in taints if out_of_service.is_own(taint)]
+    remaining = [each for each in taints if each in fenced or not _named(each["key"], each["effect"], change.untaint)]
+    merged = merge_taints(merge_taints(remaining, [_object(taint) for taint in change.taints]), fenced)
     return _patch(current, {"labels": labels} if labels else {}, {"taints": merged} if merged != taints else {})
 
 

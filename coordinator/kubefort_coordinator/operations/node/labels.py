@@ -11,6 +11,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import LabelArguments, NodeChange
 from kubefort.model.versions import ROLE_KEYS
 
+from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.clients.kubernetes.node_labels import apply_label_change, is_untainted, label_change_patch
 from kubefort_coordinator.cluster import bgp_peers
 from kubefort_coordinator.context import Coordinator
@@ -59,6 +60,12 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
     if not labels and not change.taints and not change.untaint:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
+    keys = {*(each.key for each in change.taints), *(each.partition(":")[0] for each in change.untaint)}
+    if out_of_service.KEY in keys and coordinator.records.require_host(arguments.host).power.fence:
+        raise Refused(
+            f"cannot change the taint {out_of_service.KEY}: {arguments.host} is fenced",
+            f"power on {arguments.host}; the taint is removed when the host is back",
+        )
     reserved = sorted(labels.keys() & ROLE_KEYS)
     if reserved and coordinator.records.require_host(arguments.host).role == CONTROL_PLANE:
         raise Refused(
