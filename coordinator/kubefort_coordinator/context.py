@@ -104,6 +104,7 @@ class Coordinator:
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.power_readings: dict[str, tuple[Bmc, PowerReading]] = {}  # by host; see cluster/power.py
         self.bmc_locks: defaultdict[tuple[str, int], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self.bmc_reads = asyncio.Semaphore(16)  # each is a process of about 40 MB
         self.logs = LogRelay(self.publisher.notifier)
         self.holds = TrafficPauses(self.publisher.notifier)
         self.remote_checks: RemoteChecks[Upgrade | VirtualIP | Bgp, tuple[Check, ...]] = RemoteChecks(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from kubefort.errors import KubefortError
 from kubefort.model.power import PowerFailure, PowerReading, parse_address, uuid_forms
 from msgspec.structs import replace
@@ -49,7 +51,8 @@ async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerR
 async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> PowerReading:
     if (bmc := host.bmc) is None or (address := parse_address(bmc.address)) is None:
         return PowerReading(failure="no-bmc", message="the host has no BMC", time=coordinator.clock())
-    async with coordinator.bmc_locks[address.host, address.port]:
+    turn = coordinator.bmc_reads if action == "read" else contextlib.nullcontext()
+    async with turn, coordinator.bmc_locks[address.host, address.port]:
         if action != "read":
             await coordinator.records.store.durable()
             coordinator.power_readings.pop(host.name, None)

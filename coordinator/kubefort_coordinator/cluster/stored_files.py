@@ -46,7 +46,7 @@ def in_use(records: Records) -> set[str]:
     texts = (
         records.cluster(),
         charts,
-        [(host.fields, host.bmc) for host in records.hosts()],
+        [(host.fields, host.attempt, host.bmc) for host in records.hosts()],
         [each.arguments for each in unfinished],
     )
     return set(map(host_files.secret_name, host_files.references(document.encode(texts).decode())))

@@ -20,6 +20,7 @@ from kubefort.model import support
 from kubefort.model.access import AuditEntry
 from kubefort.model.cluster import S3, ComponentSettings, EtcdSnapshots, HostFile, Proxy, Registry
 from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.power import Bmc
 from kubefort.model.status import Condition, Event, KubeletFiles, Pending
 from kubefort.pki.identity import Identity
 from kubefort.system import files
@@ -32,7 +33,7 @@ from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.world import World
 
 SETTINGS = ("flag", "env", "patch", "file", "kubelet", "mirror", "proxy", "s3-url")
-STORED = ("argument", "registry", "helm", "s3")
+STORED = ("argument", "registry", "helm", "s3", "bmc")
 UNKNOWN = ("adopted", "manifest-env", "url", "header")
 
 
@@ -70,6 +71,8 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
     await world.until(lambda: not_converged(coordinator, "cp-1") == "")
     coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     coordinator.pki.store_file(f"{s['registry']}\n".encode())
+    bmc = Bmc("ipmi://127.0.0.1:9", "admin", coordinator.pki.store_file(f"{s['bmc']}\n".encode()))
+    coordinator.publisher.update_host("cp-1", bmc=bmc)
     coordinator.pki.store_file(f"database:\n  dsn: {s['helm']}\n".encode())
     files.write(coordinator.directory / "s3-credentials", f"[default]\naws_secret_access_key = {s['s3']}\n")
     keys = [each.read_text() for each in (*coordinator.directory.rglob("*.key"), *agent.rglob("tls.key"))]

@@ -22,7 +22,14 @@ from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
 from kubefort.model import document, reasons
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
-from kubefort.model.operation import ConfirmRestoreArguments, OperationState, SelfUpgradeArguments, StoreArguments
+from kubefort.model.operation import (
+    ConfirmRestoreArguments,
+    OperationState,
+    PowerSettingsArguments,
+    SelfUpgradeArguments,
+    StoreArguments,
+)
+from kubefort.model.power import Bmc
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition, NodeStatus, Pending
 from kubefort.system import files, paths
@@ -391,3 +398,14 @@ async def test_takeover_without_quorum_has_the_last_revocation_and_waits_for_all
     assert await replication.return_due(coordinator) == StoreArguments("etcd")
     assert (await cluster.perform("store", StoreArguments("sqlite"))).error == ""
     assert await replication.return_due(coordinator) is None
+
+
+async def test_a_follower_has_the_current_password_of_a_bmc(cluster: Replicated) -> None:
+    for password in (b"old", b"new"):
+        bmc = Bmc("ipmi://127.0.0.1", "admin", cluster.world.coordinator.pki.store_file(password))
+        assert (await cluster.perform("power-settings", PowerSettingsArguments({"w-1": bmc}))).error == ""
+    await cluster.world.coordinator.records.store.durable()
+    with contextlib.closing(cluster.follower()) as follower:
+        assert Records(follower.store).require_host("w-1").bmc == bmc
+        stored = [content for name, content in follower.store.items("file") if name.startswith("secrets/file-")]
+        assert stored == [b"new"]
