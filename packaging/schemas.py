@@ -39,6 +39,7 @@ from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
 from kubefort_agent.service.pace import SavedPace
 from kubefort_agent.vip.sequence_store import _Saved
+from kubefort_coordinator.clients.bmc.call import Request as BmcRequest
 from kubefort_coordinator.cluster.backup_coverage import Receipt
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
 from kubefort_coordinator.state import records
@@ -68,6 +69,7 @@ DOCUMENTS: dict[str, Any] = {
     "wire/overview": Overview,
     "wire/etcd-status": EtcdStatus,
     "wire/power-reading": PowerReading,
+    "wire/bmc-request": BmcRequest,  # after a package upgrade, the child process is newer than the coordinator
     "wire/host-query": HostQuery,
     "wire/operation-state": OperationState,
     "wire/plan": Plan,

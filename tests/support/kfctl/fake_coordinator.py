@@ -26,8 +26,8 @@ from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.health import ClusterHealth
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
-from kubefort.model.power import PowerReading
 from kubefort.model.overview import Overview
+from kubefort.model.power import PowerReading
 from kubefort.model.status import Event, Facts
 from kubefort.pki import identity
 from kubefort.pki.identity import SERVER_NAME, Identity

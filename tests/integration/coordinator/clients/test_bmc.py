@@ -175,9 +175,7 @@ async def test_powering_off_is_on_and_own_redirects_are_followed_without_a_proxy
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "answer", [500, 404, SYSTEM, {"PowerState": "s3cret"}, {"Name": "x" * (1 << 20)}]
-)
+@pytest.mark.parametrize("answer", [500, 404, SYSTEM, {"PowerState": "s3cret"}, {"Name": "x" * (1 << 20)}])
 async def test_a_bad_answer_is_not_quoted(servers: tuple[Scripted, Scripted], answer: Any) -> None:
     server, _ = servers
     server.answers[SYSTEM] = server.system | answer if isinstance(answer, dict) else answer

@@ -400,6 +400,7 @@ async def test_takeover_without_quorum_has_the_last_revocation_and_waits_for_all
     assert await replication.return_due(coordinator) is None
 
 
+@pytest.mark.slow
 async def test_a_follower_has_the_current_password_of_a_bmc(cluster: Replicated) -> None:
     for password in (b"old", b"new"):
         bmc = Bmc("ipmi://127.0.0.1", "admin", cluster.world.coordinator.pki.store_file(password))

@@ -155,6 +155,18 @@ async def test_pod_network_manifests_are_relative_to_cluster_yaml(
     assert host_files.is_stored(reference)
 
 
+async def test_the_password_of_a_bmc_is_sent_as_a_file(
+    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
+) -> None:
+    (tmp_path / "password").write_text("hunter2\n")
+    entry = "{name: cp1, role: control-plane, bmc: {address: 'ipmi://bmc', username: a, passwordFile: password}}"
+    (tmp_path / "cluster.yaml").write_text(f"apiVersion: kubefort.dev/v1\nkind: Cluster\nhosts: [{entry}]\n")
+    await init(dataclasses.replace(options, cluster_file=tmp_path / "cluster.yaml"), 30, "text")
+    (reference,) = host_files.bmc_sources(each.bmc for each in bootstrap_request(fake).hosts)
+    assert host_files.is_stored(reference)
+    assert [each.content for each in fake.requests("StoreFile")] == [b"hunter2\n"]
+
+
 async def test_init_on_a_finished_cluster_changes_nothing(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:

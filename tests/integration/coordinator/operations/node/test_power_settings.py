@@ -91,6 +91,7 @@ async def test_apply_adds_changes_and_removes_a_bmc_without_any_host(running: Ru
     assert [coordinator.publisher.spec(each.name) for each in ENTRIES] == specs
 
 
+@pytest.mark.slow
 async def test_hosts_can_swap_but_not_share_a_bmc(running: Running, bmc: Emulator) -> None:
     await bootstrap(running)
     await apply(running, entry("w-1", bmc.address), entry("cp-1", "ipmi://127.0.0.2"))
@@ -108,6 +109,7 @@ async def test_a_uuid_that_two_hosts_share_switches_nothing_off(running: Running
     assert (refusal.value.failure, bmc.requests()) == ("identity", [])
 
 
+@pytest.mark.slow
 async def test_a_bmc_from_init_survives_a_restore_but_not_its_host(running: Running, bmc: Emulator) -> None:
     source = running.world.coordinator.pki.store_file(bmc.password_file.read_bytes())
     await bootstrap(running, (*ENTRIES[:3], replace(ENTRIES[3], bmc=Bmc(bmc.address, bmc.username, source))))

@@ -143,6 +143,7 @@ SAMPLES: dict[str, Any] = {
         ],
     },
     "controlPlaneWorkloads": True,
+    "fencing": {"enabled": True, "maxMissing": 2},
     "bgp": {
         "localAS": 65010,
         "peers": [
@@ -164,7 +165,13 @@ NEEDS: dict[str, dict[str, Any]] = {
 """Setting → the other settings that its sample requires."""
 
 HOSTS: list[dict[str, Any]] = [
-    {"name": "cp1", "role": "control-plane", "address": "10.0.0.1", "runModes": {"kube-scheduler": "docker"}},
+    {
+        "name": "cp1",
+        "role": "control-plane",
+        "address": "10.0.0.1",
+        "runModes": {"kube-scheduler": "docker"},
+        "bmc": {"address": "redfish://10.9.0.1", "username": "me", "passwordFile": "password", "caFile": "password"},
+    },
     {
         "name": "w1",
         "role": "worker",
@@ -174,6 +181,13 @@ HOSTS: list[dict[str, Any]] = [
         "runModes": {"kube-proxy": "systemd"},
         "kubelet": {"maxPods": 50},
         "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},
+        "bmc": {
+            "address": "redfish://10.9.0.2",
+            "username": "me",
+            "passwordFile": "password",
+            "certificateSHA256": "12" * 32,
+            "requireUUID": False,
+        },
     },
 ]
 KEYS = {each.name: each.encode_name for each in msgspec.structs.fields(Cluster)}
@@ -187,6 +201,11 @@ def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     found.pki.ensure_cluster_keys("ECDSA-P256")
     yield found
     found.close()
+
+
+def stored_hosts(coordinator: Coordinator) -> tuple[HostEntry, ...]:
+    stored = {"password": coordinator.pki.store_file(SECRET.encode())}
+    return host_files.with_stored_bmcs(msgspec.convert(HOSTS, tuple[HostEntry, ...]), stored)
 
 
 def create(coordinator: Coordinator, **settings: Any) -> Cluster:
@@ -205,10 +224,10 @@ def create(coordinator: Coordinator, **settings: Any) -> Cluster:
     recorded = msgspec.structs.replace(cluster, endpoint=cluster.endpoint or derived, store="sqlite")
     coordinator.records.put_cluster(ClusterRecord(recorded, "cp1", bootstrapped=True))
     coordinator.store_kind = cluster.store
-    for number, each in enumerate(file.hosts):
+    for number, each in enumerate(stored_hosts(coordinator)):
         host = HostRecord(each.name, each.role, each.address, Facts(each.name, "m", each.address), number, "node")
         own = {"labels": each.labels, "taints": each.taints, "run_modes": each.run_modes, "kubelet": each.own_kubelet}
-        coordinator.records.put_host(msgspec.structs.replace(host, joined=True, **own))
+        coordinator.records.put_host(msgspec.structs.replace(host, joined=True, bmc=each.bmc, **own))
     for addon in cluster.all_addons:
         record = content.record_of(coordinator, addon)
         coordinator.records.put_addon(msgspec.structs.replace(record, applied=content.digest(addon), ready=True))
@@ -247,7 +266,7 @@ async def test_the_view_has_the_setting_and_changes_nothing(
     assert SECRET not in path.read_text()
     await validate(path, None)
     file = view.with_secrets(loader.load(path)[0], coordinator)
-    assert (file.cluster(), file.hosts) == (cluster, msgspec.convert(HOSTS, tuple[HostEntry, ...]))
+    assert (file.cluster(), file.hosts) == (cluster, stored_hosts(coordinator))
     steps = plan(coordinator, data)
     assert (steps.operations, steps.differences) == ((), ())
 
