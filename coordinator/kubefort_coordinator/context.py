@@ -13,6 +13,7 @@ from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import StoreKind, VirtualIP
 from kubefort.model.health import HostHealth, Life, Problem
 from kubefort.model.power import Bmc, PowerReading
+from kubefort.model.power_refusal import Refusal
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.system import files
@@ -100,6 +101,7 @@ class Coordinator:
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
+        self.fence_refusals: dict[str, Refusal] = {}  # by missing host; see controllers/power.py
         self.downloads = DownloadQueue()
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
         self.power_readings: dict[str, tuple[Bmc, PowerReading]] = {}  # by host; see cluster/power.py

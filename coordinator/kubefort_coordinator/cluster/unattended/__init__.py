@@ -1,0 +1,1 @@
+"""Unattended fencing: the evidence about a missing host, and the pure decision."""

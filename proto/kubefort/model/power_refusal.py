@@ -1,0 +1,36 @@
+"""Why the coordinator does not fence or power on a missing host by itself."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from kubefort.model.document import Document
+
+RefusalReason = Literal[
+    "Unconfirmed",
+    "OwnHost",
+    "SwitchedOff",
+    "Paused",
+    "InOperation",
+    "Rebooting",
+    "Booting",
+    "HeldOff",
+    "TooManyMissing",
+    "MayBeCutOff",
+    "JustElected",
+    "QuorumAtRisk",
+    "SignsOfLife",
+    "NoEvidence",
+    "WrongBMC",
+    "BMCUnconfirmed",
+    "AttemptFailed",
+]
+"""docs/tasks/fencing.md explains each."""
+
+
+class Refusal(Document, frozen=True):
+    """`message` completes "HOST is not fenced: ...". `hint` says what to run, or is empty if waiting is enough."""
+
+    reason: RefusalReason
+    message: str
+    hint: str = ""
