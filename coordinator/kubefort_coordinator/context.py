@@ -20,6 +20,7 @@ from kubefort.system import files
 from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FLEET_PORT
 from kubefort.v1.fleet_pb2 import ProbeHost
 
+from kubefort_coordinator.agents.absence import Absence
 from kubefort_coordinator.agents.budgets import HostBudgets
 from kubefort_coordinator.agents.log_relay import LogRelay
 from kubefort_coordinator.agents.node_sample import NodeSample
@@ -101,6 +102,7 @@ class Coordinator:
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
+        self.absences: dict[str, Absence] = {}  # by missing host; see cluster/unattended
         self.fence_refusals: dict[str, Refusal] = {}  # by missing host; see controllers/power.py
         self.downloads = DownloadQueue()
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check

@@ -18,7 +18,7 @@ from kubefort_coordinator.api.fleet import Fleet
 from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.controllers import host_addresses, kube_proxy_gc, returned_hosts, scheduler, service_addresses
+from kubefort_coordinator.controllers import host_addresses, kube_proxy_gc, power, returned_hosts, scheduler, service_addresses
 from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner
@@ -72,6 +72,7 @@ class Server:
         self._loops += map(asyncio.create_task, (service_addresses.run(coordinator), drain.watch_failed(coordinator)))
         self._loops.append(asyncio.create_task(host_addresses.run(coordinator)))
         self._loops.append(asyncio.create_task(returned_hosts.run(coordinator)))
+        self._loops.append(asyncio.create_task(power.Controller(coordinator, self.runner).run()))
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     def connections(self) -> dict[str, int]:

@@ -19,6 +19,7 @@ Purpose = Literal[
     "reboot",
     "returned",
     "service-addresses",
+    "serving",
     "snapshot-copy",
 ]
 

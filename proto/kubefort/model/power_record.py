@@ -64,6 +64,7 @@ class PowerRecord(Document, frozen=True):
         off_at: When Kubefort last asked for the host to be off. Cleared, with `off_by`, when the host is on again.
         announced: What the host said that it was about to do, at `announced_at`, in the boot `announced_boot_id`.
         powered_on_at: When the host was last powered on unattended. `kfctl node power on` clears it.
+        running_boots: The boot IDs of a few other hosts at that time. If all have ended, the cluster has been down.
         held_off: The host failed again after that, and stays off until an operator powers it on.
         switched_by: The ID of the operation that last saw the host off. A resumed cycle does not switch it off again.
         on_at: When Kubefort last powered the host on, for anyone. The host may still be booting.
@@ -76,6 +77,7 @@ class PowerRecord(Document, frozen=True):
     announced_boot_id: str = ""
     fence: Fence | None = None
     powered_on_at: float = 0.0
+    running_boots: tuple[str, ...] = ()
     held_off: bool = False
     switched_by: str = ""
     on_at: float = 0.0

@@ -66,15 +66,16 @@ class Evidence:
         return self.power is not None and self.power.host_state == "off"
 
 
-def decide(evidence: Evidence) -> Action | Refusal:
-    """Return what to do now, or why nothing is done."""
+def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
+    """Return what to do now, or why nothing is done. With `switch_off`, only powering on is no alternative."""
     if evidence.reboot_timeout_s is not None:
         return _hung_reboot(evidence, evidence.reboot_timeout_s)
-    refusal = _booting(evidence) or about_cluster(evidence) or _not_gone(evidence) or _about_bmc(evidence)
+    refusal = _booting(evidence) or _about_cluster(evidence) or _not_gone(evidence) or _about_bmc(evidence)
     if refusal is None:
         return "fence-and-hold" if evidence.spent else "fence"
     patience = SETTLE_S if refusal.reason in ("TooManyMissing", "QuorumAtRisk") else PATIENCE_S
-    if not evidence.is_off or refusal.reason in ("Booting", "SignsOfLife") or evidence.missing_s < patience:
+    stays_off = evidence.is_off and evidence.missing_s >= patience
+    if switch_off or not stays_off or refusal.reason in ("Booting", "SignsOfLife"):
         return refusal
     return "hold" if evidence.spent else refusal if evidence.pods_remain else "power-on"
 
@@ -85,7 +86,7 @@ def _hung_reboot(evidence: Evidence, timeout_s: float) -> Action | Refusal:
         return Refusal("Rebooting", f"it is rebooting, and gets one power cycle after {timeout_s:.0f} s")
     if evidence.is_off and not evidence.lease_renewed and not evidence.pods_remain:
         return "power-on"
-    return about_cluster(evidence) or _kubelet(evidence) or _about_bmc(evidence) or "cycle"
+    return _about_cluster(evidence) or _kubelet(evidence) or _about_bmc(evidence) or "cycle"
 
 
 def _booting(evidence: Evidence) -> Refusal | None:
@@ -94,7 +95,7 @@ def _booting(evidence: Evidence) -> Refusal | None:
     return None
 
 
-def about_cluster(evidence: Evidence) -> Refusal | None:
+def _about_cluster(evidence: Evidence) -> Refusal | None:
     """Return what forbids switching any host off, whatever the host's own state is."""
     missing, limit = evidence.missing, evidence.max_missing
     if evidence.leading_s < SETTLE_S:
