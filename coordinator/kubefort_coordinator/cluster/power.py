@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.clients.bmc.call import Action, PowerError, Request, call
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.state.records import HostRecord, Records
 
 HINTS: dict[PowerFailure, str] = {
     "no-bmc": "set the host's `bmc` in cluster.yaml, and run `kfctl apply`",
@@ -57,21 +58,27 @@ async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> Po
             await coordinator.records.store.durable()
             coordinator.power_readings.pop(host.name, None)
         asked = coordinator.clock()
-        try:
-            password = coordinator.pki.stored_file(bmc.password_file).rstrip(b"\r\n")
-            ca = coordinator.pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
-        except (KubefortError, OSError):
-            reading = PowerReading(failure="login", message="the coordinator does not have its password or CA file")
-        else:
-            reading = await call(Request(bmc, password, ca, _own_uuid(coordinator, host), action))
+        reading = await ask_without_leader(coordinator.records, coordinator.pki, host, action)
         reading = replace(reading, time=asked, message=reading.message and f"BMC {bmc.address}: {reading.message}")
         if action == "read":
             coordinator.power_readings[host.name] = (bmc, reading)
         return reading
 
 
-def _own_uuid(coordinator: Coordinator, host: HostRecord) -> str:
+async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, action: Action) -> PowerReading:
+    """Make one call, and return what the BMC reported before it switched. A leader uses `read` and `switch`."""
+    if (bmc := host.bmc) is None:
+        return PowerReading(failure="no-bmc", message="the host has no BMC")
+    try:
+        password = pki.stored_file(bmc.password_file).rstrip(b"\r\n")
+        ca = pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
+    except (KubefortError, OSError):
+        return PowerReading(failure="login", message="the coordinator does not have its password or CA file")
+    return await call(Request(bmc, password, ca, _own_uuid(records, host), action))
+
+
+def _own_uuid(records: Records, host: HostRecord) -> str:
     """Return the host's system UUID, or "" if another host reports it too."""
     forms = uuid_forms(host.facts.product_uuid)
-    others = (each for each in coordinator.records.hosts() if each.name != host.name)
+    others = (each for each in records.hosts() if each.name != host.name)
     return "" if any(each.facts.product_uuid.lower() in forms for each in others) else host.facts.product_uuid

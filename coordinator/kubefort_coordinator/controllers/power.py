@@ -13,9 +13,10 @@ from kubefort.model.power_refusal import Refusal
 from kubefort.system import log
 from msgspec.structs import replace
 
+from kubefort_coordinator.cluster.power_guards import FENCE, POWER
 from kubefort_coordinator.cluster.unattended import evidence
 from kubefort_coordinator.cluster.unattended.decision import PATIENCE_S, SETTLE_S, Action, Evidence, decide
-from kubefort_coordinator.cluster.unattended.evidence import POWER_OPERATIONS, Census, Checks
+from kubefort_coordinator.cluster.unattended.evidence import Census, Checks
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.state.records import HostRecord
@@ -88,7 +89,7 @@ class Controller:
             for name in known.keys() - absent.keys():
                 del known[name]
         operations = (each for each in coordinator.records.operations() if absent and each.state.status == "running")
-        switching = {name for each in operations if each.state.kind in POWER_OPERATIONS for name in each.hosts}
+        switching = {name for each in operations if each.state.kind in (POWER, FENCE) for name in each.hosts}
         due = []
         for name in filter(sessions.is_overdue, absent):
             absence, watch = evidence.absence_of(coordinator, name), self._watches.get(name)
@@ -157,9 +158,9 @@ class Controller:
         absence.attempts, absence.attempted_at = absence.attempts + 1, coordinator.monotonic()
         fences = action in ("fence", "fence-and-hold")
         kind, arguments = (
-            ("node-fence", FenceArguments(name, unattended=True, power_on=action == "fence"))
+            (FENCE, FenceArguments(name, unattended=True, power_on=action == "fence"))
             if fences
-            else ("node-power", PowerArguments(name, "cycle" if action == "cycle" else "on", unattended=True))
+            else (POWER, PowerArguments(name, "cycle" if action == "cycle" else "on", unattended=True))
         )
         try:
             state = self._runner.begin(kind, arguments, replace_failed=True, requested_by="scheduler")
@@ -183,9 +184,10 @@ class Controller:
     def _after_failure(self, name: str) -> Refusal | None:
         """Wait longer after each attempt that failed. What an operator has stopped stays stopped."""
         coordinator = self._coordinator
-        absence, last = evidence.absence_of(coordinator, name), evidence.latest(coordinator, name, *POWER_OPERATIONS)
+        absence, last = evidence.absence_of(coordinator, name), evidence.latest(coordinator, name, POWER, FENCE)
         vanished = coordinator.sessions.session(name).last_seen or absence.renewed
-        state = last.state if last and last.state.ended > vanished else None
+        is_marked = coordinator.records.require_host(name).power.off_at  # until the host is seen again
+        state = last.state if last and (last.state.ended > vanished if vanished else is_marked) else None
         if state and state.status in ("aborted", "paused"):
             hint = f"run `kfctl operation resume {state.id}`, or `kfctl node power on {name}`"
             return Refusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)

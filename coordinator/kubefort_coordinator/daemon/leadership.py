@@ -23,6 +23,7 @@ from kubefort.system.sd_notify import notify
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.backup import roll_back, take_over
 from kubefort_coordinator.daemon.full_etcd import FullEtcd
+from kubefort_coordinator.daemon.lost_quorum import LostQuorum
 from kubefort_coordinator.daemon.replica import Replica, move
 from kubefort_coordinator.daemon.server import Server
 from kubefort_coordinator.operations.etcd.defragment_phases import SPACE_FREED
@@ -53,6 +54,9 @@ class LeaderElection:
     server: Server | None = field(default=None, init=False)
     _last_error: str = field(default="", init=False)
     _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
+
+    def __post_init__(self) -> None:
+        self._lost_quorum = LostQuorum(self.directory)
 
     def summary(self) -> str:
         """Return the status line that `systemctl status` shows."""
@@ -130,9 +134,11 @@ class LeaderElection:
                     if await replica.in_thread(replica.step):
                         return True
                 except Unavailable:
+                    await self._lost_quorum.power_on_if_due(replica)
                     await self._full_etcd.repair_if_due(replica)
                     raise
                 self._full_etcd.reset()
+                self._lost_quorum.reset()
                 self._last_error = ""
                 if replica.is_leader:
                     await self._lead(replica)

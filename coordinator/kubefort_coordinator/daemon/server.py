@@ -18,7 +18,14 @@ from kubefort_coordinator.api.fleet import Fleet
 from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.cluster import cordon, snapshots
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.controllers import host_addresses, kube_proxy_gc, power, returned_hosts, scheduler, service_addresses
+from kubefort_coordinator.controllers import (
+    host_addresses,
+    kube_proxy_gc,
+    power,
+    returned_hosts,
+    scheduler,
+    service_addresses,
+)
 from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner

@@ -21,7 +21,6 @@ from kubefort_coordinator.cluster.unattended.decision import LEASE_STILL_S, SETT
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HostRecord, OperationRecord
 
-POWER_OPERATIONS = ("node-power", "node-fence")
 LAPSE_S = 86400.0
 """A host that fails later than this after an unattended power-on gets another one."""
 _TAKES_HOST_AWAY = ("bootstrap", "adopt", "join", "reset", "set-address", "relocate")
@@ -185,14 +184,12 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
     now, wall, record = coordinator.monotonic(), coordinator.clock(), host.power
     vanished = coordinator.sessions.session(host.name).last_seen or absence.renewed
     boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
-    switch = latest(coordinator, host.name, "node-power")
-    switched = switch.state.ended if switch and switch.state.status == "succeeded" else 0.0
     # If another host has booted since this one vanished, both may have lost power, and this one is only slower.
-    starts = [wall - each for each in (record.powered_on_at, switched, hosts.last_boot) if each > vanished]
+    starts = [wall - each for each in (record.on_at, hosts.last_boot) if each > vanished]
     all_were_down = bool(record.running_boots and hosts.boots) and {*record.running_boots}.isdisjoint(hosts.boots)
-    counts = wall - record.powered_on_at < LAPSE_S and not (all_were_down or absence.bmc_returned)
+    was_powered_on = wall - LAPSE_S < record.powered_on_at <= record.on_at  # the BMC may have failed to do it
     timeout_s = None
-    if max(record.powered_on_at, switched) <= vanished:  # otherwise a power cycle has ended the reboot
+    if record.on_at <= vanished:  # otherwise a power cycle has ended the reboot
         timeout_s = boot_timeout_s if record.announced == "reboot" else None
         timeout_s = _requested_reboot(coordinator, host, vanished) or timeout_s
     still_s = now - absence.lease_at if absence.lease else 0.0
@@ -210,7 +207,7 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         lease_renewed=absence.lease_changed and still_s < LEASE_STILL_S,
         power=checks.power,
         started_s=min(now - absence.powered_at, *starts, inf),
-        spent=record.held_off or counts,
+        spent=record.held_off or (was_powered_on and not all_were_down and not absence.bmc_returned),
         pods_remain=record.fence is not None and not record.fence.pods_gone,
         reboot_timeout_s=timeout_s,
     )
@@ -230,7 +227,7 @@ def _requested_reboot(coordinator: Coordinator, host: HostRecord, vanished: floa
     return msgspec.convert(reboot.arguments, RebootArguments).timeout_s
 
 
-async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = False) -> None:
+async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = False) -> Evidence:
     """Collect all evidence again, right before an unattended fence or power cycle switches a host off.
 
     Raises Refused if it no longer holds, and Unavailable while it is incomplete, as it is on a new leader.
@@ -252,3 +249,4 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
         raise error(f"cannot {verb} {name}: {decision.message}", decision.hint)
     if cycle == (decision in ("fence", "fence-and-hold")):
         raise Refused(f"cannot {verb} {name}: the reason for its absence has changed")
+    return evidence

@@ -10,6 +10,7 @@ from kubefort.model.power_record import PowerArguments, PowerRecord
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster import power, power_guards
+from kubefort_coordinator.cluster.unattended import evidence
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
@@ -63,6 +64,12 @@ class PowerOff(PowerPhase):
             return DONE
         host, state = coordinator.records.require_host(self.host), self.operation(coordinator).state
         power_guards.require_other_host(coordinator, host)
+        if self.unattended:  # this includes the BMC's identity, and the quorum of the other members
+            found = await evidence.require_gone(coordinator, self.host, cycle=state.kind == power_guards.POWER)
+            save(coordinator, self.host, off_at=coordinator.clock())
+            if not found.is_off:
+                await power.switch(coordinator, host, on=False)
+            return DONE
         is_off = (await power_guards.require_reading(coordinator, host, "off")).state == "off"
         health, responds = ({}, False) if is_off else await power_guards.etcd_health(coordinator, host)
         if not is_off and not self.force:

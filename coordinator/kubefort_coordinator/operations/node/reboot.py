@@ -36,6 +36,7 @@ from kubefort_coordinator.state.records import OperationRecord, RebootState
 from kubefort_coordinator.util.text import first_lines, format_names
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
+POWER_CYCLE_S = 120.0
 
 
 def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -235,7 +236,10 @@ class RebootNodes(BatchPhase):
             _save(coordinator, name, replace(state, request=None))
             return f"etcd to tolerate a reboot of {name}"
         if status is None:
-            return self._limited(coordinator, name, f"{name} to reboot and return")
+            fencing = coordinator.records.require_cluster().cluster.fencing
+            is_cycled = fencing.enabled and coordinator.records.require_host(name).bmc is not None
+            extra_s = self.arguments.timeout_s + POWER_CYCLE_S if is_cycled else 0.0  # see controllers.power
+            return self._limited(coordinator, name, f"{name} to reboot and return", extra_s)
         if state.request is None:
             request = RebootSpec(coordinator.publisher.generation(name), "reboot", state.boot_id)
             return await self._request(coordinator, name, replace(state, request=request))
@@ -281,11 +285,11 @@ class RebootNodes(BatchPhase):
             wait = wait or host_health.other_control_plane_healthy(coordinator, name)
         return wait or _save(coordinator, name, state)
 
-    def _limited(self, coordinator: Coordinator, name: str, wait: str) -> str:
+    def _limited(self, coordinator: Coordinator, name: str, wait: str, extra_s: float = 0.0) -> str:
         """Return `wait`, or raise _Stuck if the host has been at its current step for too long."""
-        if coordinator.timers.elapsed("reboot", name) > self.arguments.timeout_s:
+        if coordinator.timers.elapsed("reboot", name) > (limit := self.arguments.timeout_s + extra_s):
             raise _Stuck(
-                f"still waiting for {wait} after {self.arguments.timeout_s:.0f} s",
+                f"still waiting for {wait} after {limit:.0f} s",
                 f"run `kfctl doctor`, and check the console of {name} if it is unreachable",
             )
         return wait
