@@ -129,6 +129,15 @@ groups:
           summary: "{{ $value }} hosts are not connected."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortmanyhostsdown
 
+      - alert: KubefortHostNotRecovered
+        expr: group by (job, reason) (last_over_time(kubefort_problem{reason=~"HostHeldOff|HostNotFenced"}[1m]))
+        for: 10m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Unattended fencing does not bring a missing host back: {{ $labels.reason }}."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubeforthostnotrecovered
+
       - alert: KubefortControlPlaneComponentUnhealthy
         expr: |
           max by (job, host, component) (max_over_time(kubefort_host_component_healthy[1m])) == 0

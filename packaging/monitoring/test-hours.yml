@@ -40,6 +40,16 @@ tests:
       - {expr: *firing , eval_time: 8m, exp_samples: []}
       - {expr: *firing , eval_time: 72m, exp_samples: [{labels: '{alertname="KubefortCertificateAboutToExpire"}', value: 1}]}
 
+  - name: A host is held off
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x20}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x20}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="HostHeldOff",severity="error"}', values: 1x20}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 8m, exp_samples: []}
+      - {expr: *firing , eval_time: 16m, exp_samples: [{labels: '{alertname="KubefortHostNotRecovered"}', value: 1}]}
+
   - name: An operation stays in one phase
     interval: 4m
     input_series:

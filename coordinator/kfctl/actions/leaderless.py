@@ -13,7 +13,7 @@ import click
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import coordinators, document
 from kubefort.model.etcd_operation import DefragmentEtcdArguments, RestoreArguments
-from kubefort.model.fleet import NO_HOSTS, HostQuery
+from kubefort.model.fleet import DISCONNECTED, NO_HOSTS, HostQuery
 from kubefort.model.overview import Overview, SnapshotOverview
 from kubefort.system import files, paths
 
@@ -128,7 +128,7 @@ async def _wait_for(config: Path, ready: Callable[[Overview], bool], seconds: fl
     while time.monotonic() < end:
         with contextlib.suppress(Unavailable):
             async with connect(config) as client:
-                if ready(await client.overview(HostQuery(states=("Unreachable",), brief=True))):
+                if ready(await client.overview(HostQuery(states=DISCONNECTED, brief=True))):
                     return True
         await asyncio.sleep(1.0)
     return False

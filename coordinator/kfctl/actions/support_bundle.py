@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, describe
 from kubefort.model import selector, support
-from kubefort.model.fleet import STATES, HostQuery
+from kubefort.model.fleet import DISCONNECTED, STATES, HostQuery
 from kubefort.model.log import LogQuery
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.redaction import sources
@@ -99,8 +99,8 @@ class _Collection:
             overview = await client.overview(HostQuery(role="control-plane", limit=limit))
             hosts, matched = overview.hosts, overview.summary.matched
             # Hosts that can send their logs come first, so that many dead hosts do not take all places.
-            answering = tuple(each for each in STATES if each not in ("Ready", "Unreachable"))
-            for states in (answering, ("Unreachable",)):
+            answering = tuple(each for each in STATES if each not in ("Ready", *DISCONNECTED))
+            for states in (answering, DISCONNECTED):
                 more = await client.overview(HostQuery(role="worker", states=states, limit=limit - len(hosts)))
                 hosts, matched = (*hosts, *more.hosts), matched + more.summary.matched
         if matched > len(hosts):

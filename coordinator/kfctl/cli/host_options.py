@@ -13,7 +13,18 @@ if TYPE_CHECKING:
     from kubefort.model.fleet import HostQuery
     from kubefort.model.overview import Overview
 
-STATES = ("NotReady", "Unreachable", "Unknown", "Converging", "Paused", "Ready")
+STATES = (
+    "NotReady",
+    "Unreachable",
+    "HeldOff",
+    "Fenced",
+    "Off",
+    "Rebooting",
+    "Unknown",
+    "Converging",
+    "Paused",
+    "Ready",
+)
 
 
 def host_selectors(command: F) -> F:

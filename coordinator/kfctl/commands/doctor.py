@@ -21,7 +21,8 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     command checks the local host instead. It does not repair anything.
 
     The control-plane hosts and the selected workers (default: all) check themselves now. The findings always cover the
-    whole cluster: other workers are judged by their own last check, which is about a minute old.
+    whole cluster: other workers are judged by their own last check, which is about a minute old. The BMCs of
+    the selected hosts are read too, for at most 15 seconds.
 
     The exit code is 1 if there are errors, and 0 if there are only warnings or no problems.
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from kubefort.model import document, fleet, selector
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import ClusterHealth, HostHealth
+from kubefort.model.health import ClusterHealth, HostHealth, Problem
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.phases import summarized
 from kubefort.v1 import control_pb2 as wire
@@ -18,6 +18,7 @@ from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.fleet_view import FleetView, without_hosts
 from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
+from kubefort_coordinator.cluster.power_view import BmcCheck
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
 from kubefort_coordinator.operations.node import drain
@@ -35,6 +36,7 @@ class Overviews:
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator, self._runner = coordinator, runner
         self._view, self._checker = FleetView(coordinator), Checker(coordinator)
+        self._bmcs = BmcCheck(coordinator)
         self._unreachable: Latest[frozenset[str]] = Latest()
 
     async def respond(self, request: wire.GetOverviewRequest) -> wire.GetOverviewResponse:
@@ -45,7 +47,10 @@ class Overviews:
         probe = self._probe(rows)
         if request.check_health:
             checking = self._checker.check(rows, query, thorough=request.thorough)
-            (answers, health), _ = await asyncio.gather(checking, drain.abort_uncordoned(self._coordinator))
+            (answers, health), bmcs, _ = await asyncio.gather(
+                checking, self._check_bmcs(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
+            )
+            health = replace(health, problems=(*health.problems, *bmcs))
         if probe is not None:
             patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
             await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
@@ -60,9 +65,12 @@ class Overviews:
         """Return the state of the cluster as one document, without any check."""
         return self._build(self._view.rows(), query, {}, None, math.inf)[0]
 
+    async def _check_bmcs(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
+        return await self._bmcs.problems({row.name for row in fleet.matching(rows, query)}) if thorough else []
+
     def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:
         """Start to find out whether the first few disconnected hosts respond on the network."""
-        away = [row for row in rows if row.state == "Unreachable"]
+        away = [row for row in rows if row.state in fleet.DISCONNECTED]
         planes = [row.name for row in away if row.traits.role == CONTROL_PLANE]
         names = dict.fromkeys((*planes, *(row.name for row in away[:LIVE_WORKERS])))
         addresses = [self._coordinator.records.require_host(name).address for name in names]

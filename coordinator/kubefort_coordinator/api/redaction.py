@@ -167,6 +167,10 @@ class Redactor:
         return replace(problem, **texts)
 
     def _host(self, host: HostOverview) -> HostOverview:
+        if (power := host.power) is not None:
+            reading = replace(power.reading, message=self._text(power.reading.message))
+            refusal = power.refusal and replace(power.refusal, message=self._text(power.refusal.message))
+            host = replace(host, power=replace(power, reading=reading, refusal=refusal))
         if (status := host.status) is None:
             return host
         hide = self._secrets.not_words if host.role == CONTROL_PLANE else self._secrets.unguessable

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Literal
 
+from kubefort.errors import KubefortError
+from kubefort.system import shutdown
 from msgspec.structs import replace
 
 from kubefort_coordinator.context import Coordinator
@@ -16,6 +19,15 @@ def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboo
         return
     power = replace(host.power, announced=kind, announced_at=coordinator.clock(), announced_boot_id=boot_id[:64])
     coordinator.publisher.update_host(name, power=power)
+
+
+async def record_own(coordinator: Coordinator, address: str) -> None:
+    """Store the shutdown of a stopping leader's own host. Its agent stops at the same time, and finds no leader."""
+    host = next((each for each in coordinator.records.control_plane_hosts() if each.address == address), None)
+    with contextlib.suppress(KubefortError):
+        if host is not None and host.bmc is not None and (kind := await shutdown.under_way()):
+            status = coordinator.sessions.session(host.name).status
+            record(coordinator, host.name, kind, status.boot_id if status else "")
 
 
 def clear(coordinator: Coordinator, name: str) -> None:

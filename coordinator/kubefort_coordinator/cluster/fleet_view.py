@@ -15,7 +15,7 @@ from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster import backup_coverage, fleet_ca, snapshots
+from kubefort_coordinator.cluster import backup_coverage, fleet_ca, power_view, snapshots
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import running_version
@@ -58,7 +58,8 @@ class FleetView:
             generation = coordinator.publisher.generation(name) if cluster and session.status else 0
             diverged = coordinator.fencing.diverged_fields(name)
             reports = session.reports if session.status else None  # a ping replaces the status, but changes no row
-            sources = host, reports, session.connections, session.refused, generation, diverged
+            power = power_view.of_host(coordinator, host)
+            sources = host, reports, session.connections, session.refused, generation, diverged, power
             if entry is None or entry.sources != sources or not entry.since <= now < entry.until:
                 seen = self._describe(host, now, generation)
                 expiry = host.certificate_not_after if host.certificate_not_after > now else math.inf
@@ -129,6 +130,7 @@ def describe(
         diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
         reboot_unresolved=host.reboot.is_unresolved(status),
         published=coordinator.publisher.published.get(host.name, 0.0),
+        power=power_view.of_host(coordinator, host),
     )
 
 

@@ -20,6 +20,7 @@ from kubefort.model import coordinators
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
 
+from kubefort_coordinator.cluster import announcements
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.backup import roll_back, take_over
 from kubefort_coordinator.daemon.full_etcd import FullEtcd
@@ -158,6 +159,8 @@ class LeaderElection:
             try:
                 await self._serve(coordinator, replica)
             finally:
+                if (task := asyncio.current_task()) is not None and task.cancelling():
+                    await announcements.record_own(coordinator, address)
                 coordinator.events.flush()
                 with contextlib.suppress(Unavailable):
                     await replica.store.durable()

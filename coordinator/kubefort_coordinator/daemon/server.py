@@ -16,7 +16,7 @@ from kubefort_coordinator.api.control import Control
 from kubefort_coordinator.api.enrolment import Enrolment
 from kubefort_coordinator.api.fleet import Fleet
 from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
-from kubefort_coordinator.cluster import cordon, snapshots
+from kubefort_coordinator.cluster import cordon, power_view, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import (
     host_addresses,
@@ -80,6 +80,7 @@ class Server:
         self._loops.append(asyncio.create_task(host_addresses.run(coordinator)))
         self._loops.append(asyncio.create_task(returned_hosts.run(coordinator)))
         self._loops.append(asyncio.create_task(power.Controller(coordinator, self.runner).run()))
+        self._loops.append(asyncio.create_task(power_view.poll(coordinator)))
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     def connections(self) -> dict[str, int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.diagnosis import bgp
+from kubefort.diagnosis import bgp, power
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
 from kubefort.model import concerns, etcd_copies, fleet
@@ -130,7 +130,11 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
     elif isinstance(evidence, CertificateState):
         words = _certificate(concern.reason, evidence, name, now)
     else:
-        words = _connection(concern.reason, host, overview) or _state(concern.reason, host, overview)
+        words = (
+            power.words(concern.reason, host, now)
+            or _connection(concern.reason, host, overview)
+            or _state(concern.reason, host, overview)
+        )
     reason = Reason.HOST_UNREACHABLE if concern == concerns.DISCONNECTED and host.unreachable else concern.reason
     return Problem(reason, *words, (name,), concern.severity, concern.subject)
 
@@ -176,12 +180,15 @@ def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Word
         if host.last_seen
         else "not seen since the coordinator started"
     )
+    ago = "; ".join((ago, *(power.evidence(host.power, now) if host.power else ())))
     may_be_lost = overview.moved and not host.last_seen
     reconnect = f"on {name}: kfctl reconnect {overview.address}    # the coordinator has a new address\n" * may_be_lost
     if not host.unreachable:
         return "the agent is not connected", ago, reconnect + _CHECK_AGENT.format(name)
     why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
     command = "check the host's power, network interface and cable, and any firewall between the hosts"
+    if host.power:
+        command += f"\nkfctl node fence {name}    # if it hangs: powers it off, and moves its pods and volumes"
     return "the host is unreachable", why, reconnect + command
 
 

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from kubefort.model import bgp, reasons
 from kubefort.model.health import Reason
-from kubefort.model.overview import HostGroup, HostOverview
+from kubefort.model.overview import Absence, HostGroup, HostOverview
 from kubefort.model.status import BgpSession, CertificateState, Check, Condition, NodeStatus
 
 EXPIRES_SOON_S = 30 * 86400.0
@@ -30,6 +30,14 @@ class Concern(NamedTuple):
 
 Evidence = BgpSession | Check | Condition | CertificateState | None
 DISCONNECTED = Concern(Reason.AGENT_DISCONNECTED)
+_ABSENT: dict[Absence, Concern] = {
+    "HeldOff": Concern(Reason.HOST_HELD_OFF),
+    "Fenced": Concern(Reason.HOST_FENCED),
+    "Off": Concern(Reason.HOST_OFF),
+    "Rebooting": Concern(Reason.HOST_REBOOTING),
+}
+_INTENDED = ("SwitchedOff", "HeldOff", "Rebooting")
+"""Refusals to fence that only repeat why the host is away."""
 
 
 def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Concern, Evidence]]:
@@ -43,7 +51,11 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
     if host.identity != "valid":
         yield Concern(Reason.IDENTITY_INVALID, host.identity), None
     elif not host.connected:
-        yield DISCONNECTED, None
+        yield _ABSENT[host.power.absence] if host.power and host.power.absence else DISCONNECTED, None
+    if host.power and host.connected:
+        yield Concern(Reason.HOST_FENCED, "", "warning"), None
+    elif host.power and host.power.refusal and host.power.refusal.reason not in _INTENDED:
+        yield Concern(Reason.HOST_NOT_FENCED, host.power.refusal.reason, "warning"), None
     if status is None:
         if host.connected:
             yield Concern(Reason.NO_STATUS), None

@@ -13,11 +13,13 @@ from kubefort.model import concerns, document, selector
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.document import Document
 from kubefort.model.health import ClusterHealth, Reason
-from kubefort.model.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
+from kubefort.model.overview import Absence, CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
 from kubefort.model.status import Check
 
 STATES: tuple[HostState, ...] = get_args(HostState)
 """The worst first."""
+ABSENCES: tuple[HostState, ...] = get_args(Absence)
+DISCONNECTED: tuple[HostState, ...] = ("Unreachable", *ABSENCES)
 EXAMPLES = 3
 """An overview describes this many hosts of each group, so that findings can give details."""
 EXAMPLE_BYTES = 2 << 20
@@ -85,7 +87,7 @@ class Row(NamedTuple):
 def host_state(host: HostOverview, now: float) -> HostState:
     """Return the state of a host according to its agent's last report (docs/concepts/health.md)."""
     if not host.connected:
-        return "Unreachable"
+        return (host.power and host.power.absence) or "Unreachable"
     if host.status is None:
         return "Unknown"
     if host.paused_until > now:

@@ -70,6 +70,14 @@ class Reason(enum.StrEnum):
     AGENT_TIMEOUT = "AgentNotResponding"
     PENDING = "HealthCheckPending"
 
+    # From the coordinator's check of the BMCs, for `kfctl doctor` only.
+    BMC_FAILED = "BMCFailed"
+    BMC_MISMATCH = "BMCMismatch"
+    BMC_UNVERIFIED = "BMCUnverified"
+    BMC_NOT_CHECKED = "BMCNotChecked"
+    BMC_MISSING = "BMCMissing"
+    COORDINATOR_NOT_POWERED = "CoordinatorCannotBePoweredOn"
+
     # Of Service addresses. All but the last are also reasons of Events on the Service.
     POOL_EXHAUSTED = "AddressPoolExhausted"
     UNKNOWN_POOL = "UnknownAddressPool"
@@ -89,6 +97,11 @@ class Reason(enum.StrEnum):
     IDENTITY_INVALID = "IdentityInvalid"
     AGENT_DISCONNECTED = "AgentDisconnected"
     HOST_UNREACHABLE = "HostUnreachable"
+    HOST_OFF = "HostPoweredOff"
+    HOST_FENCED = "HostFenced"
+    HOST_HELD_OFF = "HostHeldOff"
+    HOST_REBOOTING = "HostRebooting"
+    HOST_NOT_FENCED = "HostNotFenced"
     NO_STATUS = "NoStatus"
     PREFLIGHT_FAILED = "PreflightFailed"
     HOST_CHECK_FAILED = "HostCheckFailed"

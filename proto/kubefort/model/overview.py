@@ -8,11 +8,16 @@ from kubefort.model.cluster import CONTROL_PLANE, CAName, Cluster, RunMode, Stor
 from kubefort.model.document import Document
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.operation import OperationState
+from kubefort.model.power import PowerReading
+from kubefort.model.power_record import PowerRecord
+from kubefort.model.power_refusal import Refusal
 from kubefort.model.spec import Stage
 from kubefort.model.status import CertificateState, NodeStatus
 
 IdentityState = Literal["valid", "expired", "revoked"]
-HostState = Literal["NotReady", "Unreachable", "Unknown", "Converging", "Paused", "Ready"]
+Absence = Literal["HeldOff", "Fenced", "Off", "Rebooting"]
+"""The state of a disconnected host, instead of "Unreachable", if the cause is known."""
+HostState = Literal["NotReady", "Unreachable", Absence, "Unknown", "Converging", "Paused", "Ready"]
 
 
 class SigningRequest(Document, frozen=True):
@@ -21,6 +26,21 @@ class SigningRequest(Document, frozen=True):
     name: str
     ca: CAName
     csr: str
+
+
+class HostPower(Document, frozen=True):
+    """What is known about the power of a host.
+
+    Attributes:
+        reading: What the BMC has reported recently, and since the agent disconnected. Its time is 0 if there is none.
+        refusal: Why the host is not fenced or powered on, although `fencing.enabled` is set.
+    """
+
+    absence: Absence | None = None
+    has_bmc: bool = False
+    reading: PowerReading = PowerReading()
+    record: PowerRecord = PowerRecord()
+    refusal: Refusal | None = None
 
 
 class HostOverview(Document, frozen=True):
@@ -43,6 +63,7 @@ class HostOverview(Document, frozen=True):
         reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
         published: The Unix time at which this coordinator published `generation`, or 0 if an earlier one did.
         state: The STATUS column. After a health check, it also reflects the errors that the check found.
+        power: Set if the host is fenced, or has a BMC and is disconnected.
     """
 
     name: str
@@ -69,6 +90,7 @@ class HostOverview(Document, frozen=True):
     reboot_unresolved: bool = False
     published: float = 0.0
     state: HostState = "Unknown"
+    power: HostPower | None = None
 
 
 class CertificateExpiry(Document, frozen=True):

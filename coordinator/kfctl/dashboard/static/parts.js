@@ -47,8 +47,8 @@ const SHAPES = {
 const TONES = new Map(Object.entries({
   good: ["Ready", "succeeded", "done"],
   warn: ["Paused", "Unknown", "paused", "aborted", "warning", "Warning"],
-  bad: ["NotReady", "Unreachable", "failed", "error"],
-  busy: ["Converging", "running"],
+  bad: ["NotReady", "Unreachable", "HeldOff", "Fenced", "Off", "failed", "error"],
+  busy: ["Converging", "Rebooting", "running"],
 }).flatMap(([tone, words]) => words.map((word) => [word, tone])));
 
 export const toneOf = (word) => TONES.get(word) ?? "idle";

@@ -140,7 +140,7 @@ class Checker:
         """Return the hosts to ask. In a large fleet, workers take turns after those that are selected or suspect."""
         if _is_small(rows):
             return [row.name for row in rows]
-        connected = [row for row in rows if row.state != "Unreachable"]
+        connected = [row for row in rows if row.state not in fleet.DISCONNECTED]
         planes = [row.name for row in connected if row.traits.role == CONTROL_PLANE]
         workers = [row for row in connected if row.traits.role != CONTROL_PLANE]
         # A host's state may change with its answer, so the states do not choose.
@@ -159,7 +159,7 @@ class Checker:
     def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
         silent, since = self._coordinator.health_checks.silent, time.monotonic() - STILL_SILENT_S
-        others = (row.name for row in rows if row.name in silent and row.state != "Unreachable")
+        others = (row.name for row in rows if row.name in silent and row.state not in fleet.DISCONNECTED)
         return [name for name in others if name not in asked and silent[name] <= since]
 
     def with_reconnected(
@@ -170,7 +170,7 @@ class Checker:
             return found
         reasons = (Reason.AGENT_TIMEOUT, Reason.PENDING)
         asked = {*answered, *(name for each in found.problems if each.reason in reasons for name in each.hosts)}
-        others = (row.name for row in rows if row.state != "Unreachable" and row.name not in asked)
+        others = (row.name for row in rows if row.state not in fleet.DISCONNECTED and row.name not in asked)
         names = tuple(name for name in others if self._coordinator.records.require_host(name).stage == "node")
         if not names:
             return found
@@ -206,6 +206,8 @@ def _host_checks(
         checks = answer.checks if answer else row.checks
         if checks and row.name in members:
             failed[row.name] = checks
-        elif checks is None and row.state != "Unreachable" and row.name in members and row.name not in reported:
+        elif (
+            checks is None and row.state not in fleet.DISCONNECTED and row.name in members and row.name not in reported
+        ):
             unchecked.append(row.name)
     return failed, unchecked

@@ -82,6 +82,7 @@ COMPONENT = _add(
 )
 PENDING = _add("host_pending_resources", "host", "Reasons why the host has not converged. Absent if there is none.")
 LAST_SEEN = _add("host_last_seen_timestamp_seconds", "host", "Last report of a disconnected host to this leader.")
+AWAY = _add("host_away", "host state", "1 while the host is Off, Fenced, HeldOff or Rebooting, otherwise absent.")
 PAUSED = _add("host_paused", "host", "1 while the host is paused, otherwise absent.")
 REBOOT = _add("host_reboot_required", "host", "1 while the host requires a reboot, otherwise absent.")
 VIP_HOLDER = _add(

@@ -17,7 +17,7 @@ import kubefort
 from kubefort.diagnosis import vip
 from kubefort.diagnosis.cluster import findings, newest_snapshot
 from kubefort.model.cluster import CONTROL_PLANE, EtcdSnapshots
-from kubefort.model.fleet import NO_HOSTS, STATES, Row, row_of, with_hosts
+from kubefort.model.fleet import ABSENCES, NO_HOSTS, STATES, Row, row_of, with_hosts
 from kubefort.model.health import Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
@@ -130,7 +130,9 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
 async def _add_hosts(
     page: Page, coordinator: Coordinator, cluster: ClusterRecord | None
 ) -> tuple[dict[str, HostOverview], list[Row]]:
-    states = Counter({(role, state): 0 for role in (CONTROL_PLANE, "worker") for state in STATES})
+    states = Counter(
+        {(role, state): 0 for role in (CONTROL_PLANE, "worker") for state in STATES if state not in ABSENCES}
+    )
     every, described, rows = [*coordinator.records.hosts()], dict[str, HostOverview](), list[Row]()
     bgp = cluster.cluster.bgp if cluster else None
     peers = {str(ipaddress.ip_address(each.address)) for each in bgp.peers} if bgp else ()

@@ -60,6 +60,8 @@ def samples(
         yield catalog.EXPIRY, earliest, name
     if host.paused_until > now:
         yield catalog.PAUSED, 1, name
+    if host.power and host.power.absence:
+        yield catalog.AWAY, 1, (host.name, host.power.absence)
     if not host.connected and host.last_seen:
         yield catalog.LAST_SEEN, host.last_seen, name
     if host.connected and status is not None:
