@@ -1,6 +1,7 @@
 """An IPMI 2.0 session, with pyghmi. Only the child process imports this module.
 
-pyghmi's `get_power` and `set_power` are not used: they load vendor code, which may log in over unverified HTTPS.
+pyghmi's `Command` is not used. It loads vendor plugins, which may log in over HTTPS, by listing directories that the
+package does not have.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from uuid import UUID
 from kubefort.errors import describe
 from kubefort.model.power import BmcAddress, PowerState
 from pyghmi.exceptions import IpmiException
-from pyghmi.ipmi.command import Command
+from pyghmi.ipmi.private.session import Session
 
 from kubefort_coordinator.clients.bmc.call import PowerError, Request
 
@@ -28,14 +29,14 @@ class IpmiMachine:
     def __init__(self, address: BmcAddress, request: Request) -> None:
         results: list[dict[str, Any]] = []
         try:
-            self._command = Command(
+            self._session = Session(
                 *(address.host, request.bmc.username.encode(), request.password, address.port),
-                onlogon=lambda result, _: results.append(result),
+                onlogon=results.append,
                 privlevel=_OPERATOR,
                 keepalive=False,
             )
             while not results:
-                Command.wait_for_rsp(1)
+                Session.wait_for_rsp(1)
         except (OSError, IpmiException) as error:
             raise PowerError("unreachable", f"cannot connect: {describe(error)}") from error
         if results[0].get("code") == _TIMED_OUT:
@@ -43,7 +44,7 @@ class IpmiMachine:
         if "error" in results[0]:
             raise PowerError("login", f"cannot log in: {results[0]['error']}")
         try:
-            if self._command.ipmi_session.ipmiversion != 2:
+            if self._session.ipmiversion != 2:
                 raise PowerError("bad-answer", "it offers only IPMI 1.5, expected 2.0")
             guid = self._ask(_SYSTEM_GUID, tolerated=_UNSUPPORTED)
             self.uuid = str(UUID(bytes_le=guid[:16])) if guid else ""
@@ -58,11 +59,11 @@ class IpmiMachine:
     def close(self) -> None:
         """Log out, because a BMC has only a few sessions."""
         with contextlib.suppress(IpmiException):
-            self._command.ipmi_session.logout()
+            self._session.logout()
 
     def _ask(self, command: tuple[int, int], *data: int, tolerated: int = 0) -> bytes:
         try:
-            answer = self._command.raw_command(*command, data=data)
+            answer = self._session.raw_command(*command, data=data)
         except IpmiException as error:
             raise PowerError("unreachable", "it stopped answering") from error
         if (code := answer["code"]) == _TIMED_OUT:
