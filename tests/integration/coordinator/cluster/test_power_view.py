@@ -114,6 +114,7 @@ async def test_a_host_whose_power_is_cut_is_shown_as_off(
         assert ((await shown(running))[0], bmc.requests()) == ("Off", [])
 
 
+@pytest.mark.slow
 async def test_doctor_checks_each_bmc(running: Running, tmp_path: Path) -> None:
     await cluster(running, fencing=True)
     with running_bmc(tmp_path / "w-1", "ipmi") as bmc:

@@ -32,7 +32,7 @@ from kubefort.model.operation import (
 from kubefort.model.power import Bmc
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition, NodeStatus, Pending
-from kubefort.system import files, paths
+from kubefort.system import files, paths, shutdown
 from kubefort.system.retry import within
 from kubefort_coordinator.clients.etcd import election, keyspace
 from kubefort_coordinator.cluster import replication, snapshots
@@ -410,3 +410,18 @@ async def test_a_follower_has_the_current_password_of_a_bmc(cluster: Replicated)
         assert Records(follower.store).require_host("w-1").bmc == bmc
         stored = [content for name, content in follower.store.items("file") if name.startswith("secrets/file-")]
         assert stored == [b"new"]
+
+
+@pytest.mark.slow
+async def test_a_leader_that_stops_with_its_host_stores_the_shutdown(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def powering_off() -> str:
+        return "shutdown"
+
+    monkeypatch.setattr(shutdown, "under_way", powering_off)
+    cluster.world.coordinator.publisher.update_host("cp-1", bmc=Bmc("ipmi://127.0.0.1:1", "admin", "missing"))
+    with contextlib.closing(cluster.follower()) as follower:
+        await cluster.stop()
+        follower.step()
+        assert Records(follower.store).require_host("cp-1").power.announced == "shutdown"

@@ -17,7 +17,9 @@ from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
-from kubefort.model.overview import BackupOverview, HostOverview, Overview, SigningRequest, SnapshotOverview
+from kubefort.model.overview import BackupOverview, HostOverview, HostPower, Overview, SigningRequest, SnapshotOverview
+from kubefort.model.power_record import Fence, PowerRecord
+from kubefort.model.power_refusal import Refusal
 from kubefort.model.status import (
     BgpFailure,
     BgpSession,
@@ -213,6 +215,8 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     )
     modes = {"etcd": "static-pod"}
     host = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 1000.0, status, modes, "v1.36.2")  # type: ignore[arg-type]
+    power = HostPower("Fenced", record=PowerRecord(fence=Fence()), refusal=Refusal("Paused", "why"))
+    host = msgspec.structs.replace(host, power=power)
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100"))
     upgraded = operation("succeeded", kind="upgrade", warnings=("a warning",))
     saved = SnapshotOverview("before", 900.0, 901.0, 4096, 21, 20, "v1.36.2")
