@@ -19,7 +19,8 @@ HERE = Path(__file__).resolve().parent
 REQUIREMENTS = HERE / "requirements.txt"
 # manylinux_2_28 is the glibc of Debian 10, Ubuntu 20.04 and EL 8; some wheels use the older tags.
 PLATFORMS = ("manylinux_2_28", "manylinux_2_26", "manylinux_2_17", "manylinux2014")
-EXCLUDED_DIRECTORIES = frozenset({"tests", "SelfTest", "__pycache__"})
+EXCLUDED_DIRECTORIES = frozenset({"tests", "SelfTest", "__pycache__", "example", "example2", "standard_registries"})
+"""The last three are stevedore's examples, and sushy's message catalogs, which the BMC client does not use."""
 EXCLUDED_SUFFIXES = (".pyi", ".pxd", ".pyx", ".pxi", ".c", ".cc", ".h", ".js", "py.typed")
 LICENSES = {
     "3-Clause BSD License": "BSD-3-Clause",

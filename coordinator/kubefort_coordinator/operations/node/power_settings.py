@@ -1,6 +1,6 @@
 """The operation that records the hosts' BMCs and `fencing`.
 
-No host gets these settings, so the operation needs none of them, and can run while a rollout waits for a dead one.
+No host gets these settings, so the operation does not wait for a dead host.
 """
 
 from __future__ import annotations
