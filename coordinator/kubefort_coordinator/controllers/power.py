@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import dataclass, field
 from math import inf
 
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.access import AuditEntry
 from kubefort.model.power_record import FenceArguments, PowerArguments
 from kubefort.model.power_refusal import Refusal
 from kubefort.system import log
 from msgspec.structs import replace
 
+from kubefort_coordinator.agents.absence import Absence
 from kubefort_coordinator.cluster.power_guards import FENCE, POWER
 from kubefort_coordinator.cluster.unattended import evidence
 from kubefort_coordinator.cluster.unattended.decision import PATIENCE_S, SETTLE_S, Action, Evidence, decide
@@ -27,7 +29,7 @@ POLL_INTERVAL_S, SLOW_POLL_INTERVAL_S = 1.0, 5.0
 CHECK_INTERVAL_S = 12.0
 """Seconds between two rounds of probes and BMC readings. A live kubelet renews its lease before the first is due."""
 AT_ONCE = 8
-"""The most hosts that are examined, and the most that are switched, at the same time."""
+"""The most hosts that are examined at the same time. At most twice as many are being switched."""
 RETRY_S, MAX_RETRY_S = 60.0, 3600.0
 BOOTS_KEPT = 5
 
@@ -36,7 +38,7 @@ BOOTS_KEPT = 5
 class _Watch:
     """The last checks of a host, when they ended, and when to look at the host again, in monotonic seconds."""
 
-    disconnected_at: float
+    absence: Absence
     checks: Checks = field(default_factory=Checks)
     checked: float = -inf
     due: float = -inf
@@ -76,48 +78,67 @@ class Controller:
             await self._examine(name, evidence.census(self._coordinator))
 
     def _due(self) -> tuple[bool, list[str]]:
-        """Return whether any host is watched, and the hosts to examine, first those that have waited longest."""
-        coordinator, sessions = self._coordinator, self._coordinator.sessions
-        record, absent = coordinator.records.cluster(), {}
-        if record is not None and record.bootstrapped and record.cluster.fencing.enabled:
-            unseen = (each.name for each in coordinator.records.hosts()) if self._unseen is None else self._unseen
-            self._unseen = {name for name in unseen if coordinator.records.host(name) and not self._is_seen(name)}
-            hosts = map(coordinator.records.host, self._unseen | sessions.troubled)
-            absent = {each.name: each for each in hosts if each and each.bmc and each.joined}
-            absent = {name: each for name, each in absent.items() if not sessions.session(name).connections}
+        """Return whether any host is watched, and a few hosts to examine, first those that have waited longest."""
+        coordinator, absent = self._coordinator, self._absent()
+        for name in self._watches.keys() - absent.keys():
+            self._withdraw_failure(name)
         for known in (self._watches, coordinator.absences, coordinator.fence_refusals):
             for name in known.keys() - absent.keys():
                 del known[name]
-        operations = (each for each in coordinator.records.operations() if absent and each.state.status == "running")
-        switching = {name for each in operations if each.state.kind in (POWER, FENCE) for name in each.hosts}
-        due = []
-        for name in filter(sessions.is_overdue, absent):
+        if not absent:
+            return False, []
+        running = (each for each in coordinator.records.operations() if each.state.status == "running")
+        switching = {name for each in running if each.state.kind in (POWER, FENCE) for name in each.hosts}
+        for name in filter(coordinator.sessions.is_overdue, absent):
             absence, watch = evidence.absence_of(coordinator, name), self._watches.get(name)
-            if watch is None or watch.disconnected_at != absence.disconnected_at or name in switching:
-                watch = self._watches[name] = _Watch(absence.disconnected_at)
+            if watch is None or watch.absence is not absence or name in switching:
+                self._watches[name] = _Watch(absence)
                 coordinator.fence_refusals.pop(name, None)
-            if name in switching or watch.due > coordinator.monotonic():
+        due, now = list[str](), coordinator.monotonic()
+        for name, watch in sorted(self._watches.items(), key=lambda each: each[1].due):
+            if watch.due > now or len(due) + len(switching) >= 2 * AT_ONCE:
+                break
+            if name in switching:
                 continue
             if refusal := evidence.excuse(coordinator, absent[name]):
-                self._watches[name] = _Watch(absence.disconnected_at, due=coordinator.monotonic() + POLL_INTERVAL_S)
+                self._watches[name] = _Watch(watch.absence, due=now + SLOW_POLL_INTERVAL_S)
                 self._refuse(name, refusal)
-            elif len(switching) < AT_ONCE:
-                due.append((watch.due, name))
-        return bool(absent), [name for _, name in sorted(due)]
+            else:
+                due.append(name)
+        return True, due
 
-    def _is_seen(self, name: str) -> bool:
-        return bool(self._coordinator.sessions.session(name).last_seen)
+    def _absent(self) -> dict[str, HostRecord]:
+        """Return the disconnected hosts to watch. Only the first call looks at all hosts."""
+        records, sessions = self._coordinator.records, self._coordinator.sessions
+        record = records.cluster()
+        if record is None or not record.bootstrapped or not record.cluster.fencing.enabled:
+            return {}
+        unseen = (each.name for each in records.hosts()) if self._unseen is None else self._unseen
+        self._unseen = {name for name in unseen if records.host(name) and not sessions.session(name).reports}
+        hosts = filter(None, map(records.host, self._unseen | sessions.troubled))
+        return {each.name: each for each in hosts if each.bmc and each.joined and not self._is_connected(each.name)}
+
+    def _is_connected(self, name: str) -> bool:
+        return bool(self._coordinator.sessions.session(name).connections)
+
+    def _withdraw_failure(self, name: str) -> None:
+        """Stop reporting a failed attempt on a host that is back. Its event stays."""
+        last = evidence.latest(self._coordinator, name, POWER, FENCE)
+        if last and last.arguments.get("unattended") and last.state.status == "failed" and self._is_connected(name):
+            with contextlib.suppress(Unavailable):  # this coordinator is losing its lease
+                self._runner.abort(last.state.id)
 
     async def _examine(self, name: str, hosts: Census) -> None:
         coordinator, watch = self._coordinator, self._watches.get(name)
         if watch is None or (host := coordinator.records.host(name)) is None:
             return
+        watch.due = coordinator.monotonic()
         try:
             found = await self._collect(host, hosts, watch)
             # An operator or the host itself may have acted in the meantime.
             if self._watches.get(name) is not watch or coordinator.records.host(name) != host:
                 return
-            if coordinator.sessions.session(name).connections or evidence.excuse(coordinator, host):
+            if self._is_connected(name) or evidence.excuse(coordinator, host):
                 return
             decision = decide(found)
             refusal = decision if isinstance(decision, Refusal) else self._act(host, decision, found, hosts)
@@ -171,7 +192,7 @@ class Controller:
         record = replace(record, powered_on_at=powered_on_at, running_boots=hosts.boots[:BOOTS_KEPT])
         coordinator.publisher.update_host(name, power=record)
         absence.bmc_returned, absence.power = False, None
-        del self._watches[name]
+        self._watches[name] = _Watch(absence)
         coordinator.fence_refusals.pop(name, None)
         why = "its BMC says that it is off" if found.is_off else "its reboot hangs"
         why = f"its agent, its kubelet and the probes are silent ({found.witnesses})" if fences else why
@@ -208,8 +229,6 @@ class Controller:
         if refusal.reason not in absence.reported and coordinator.monotonic() - absence.since >= quiet_s:
             expected = refusal.reason in ("SwitchedOff", "Paused", "InOperation", "Rebooting", "Booting")
             message = f"{name} is missing and is left as it is ({refusal.reason}): {refusal.message}"
-            try:
+            with contextlib.suppress(Unavailable):  # this coordinator is losing its lease
                 coordinator.events.record(name, "FencingRefused", message, warning=not expected)
-            except KubefortError as error:  # this coordinator is losing its lease
-                LOG.warning(message, error=error.message)
             absence.reported.add(refusal.reason)

@@ -104,10 +104,11 @@ def excuse(coordinator: Coordinator, host: HostRecord) -> Refusal | None:
         return held_off(host.name)
     if host.leaving or host.left_behind:
         return Refusal("InOperation", "it is being reset" if host.leaving else "the cluster has left its network")
-    busy, reboot = latest(coordinator, host.name, *_TAKES_HOST_AWAY), latest(coordinator, host.name, "reboot")
+    busy = latest(coordinator, host.name, *_TAKES_HOST_AWAY)
     if busy and busy.state.status == "running":
         return Refusal("InOperation", f"operation {busy.state.id} ({busy.state.title}) is changing it")
-    if reboot and host.reboot.step == "updating" and reboot.state.status != "aborted":
+    reboot = latest(coordinator, host.name, "reboot") if host.reboot.step == "updating" else None
+    if reboot and reboot.state.status != "aborted":
         hint = f"check its console; if no update is running, run `kfctl operation abort {reboot.state.id}`"
         return Refusal("InOperation", f"operation {reboot.state.id} is updating its packages", hint)
     return None
@@ -132,11 +133,13 @@ async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = 
 
 async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
     absence, reading = absence_of(coordinator, host.name), await power.read(coordinator, host)
+    if reading.failure not in ("", "unreachable"):  # as from a BMC that is still starting
+        return reading
     before, absence.power = absence.power, reading
-    if before and before.failure == "unreachable" and not reading.failure:
+    if before and before.failure and not reading.failure:
         absence.bmc_returned = True
     # Without this, a host that has had its power-on would be held off while it boots after a power loss.
-    restarts = before and (before.host_state == "off" or (before.failure == "unreachable" and host.power.powered_on_at))
+    restarts = before and (before.host_state == "off" or (before.failure and host.power.powered_on_at))
     if restarts and reading.host_state == "on":
         absence.powered_at, absence.bmc_returned = coordinator.monotonic(), False
     return reading
