@@ -65,6 +65,7 @@ nav:
       - tasks/self-upgrade.md
       - tasks/reboots.md
       - tasks/power.md
+      - tasks/fencing.md
       - tasks/change-settings.md
       - tasks/automation.md
       - tasks/files.md

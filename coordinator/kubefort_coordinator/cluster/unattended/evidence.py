@@ -128,7 +128,10 @@ async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = 
     if bmc_only:
         return Checks(power=await _read_bmc(coordinator, host))
     asked = witnesses.probe(coordinator, host), _read_bmc(coordinator, host), _quorum(coordinator, host)
-    return Checks(*await asyncio.gather(*asked))
+    testimony, reading, blocker = await asyncio.gather(*asked)
+    if testimony.life == "alive":
+        absence_of(coordinator, host.name).alive_at = coordinator.monotonic()
+    return Checks(testimony, reading, blocker)
 
 
 async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
@@ -215,6 +218,8 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         reboot_timeout_s=timeout_s,
     )
     found = checks.testimony
+    if now - absence.alive_at < SETTLE_S and not (found and found.life == "alive"):  # as an overloaded host does
+        return replace(evidence, life="alive", witnesses=f"less than {SETTLE_S:.0f} s ago")
     return replace(evidence, life=found.life, witnesses=str(found)) if found else evidence
 
 

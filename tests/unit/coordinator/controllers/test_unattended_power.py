@@ -312,6 +312,14 @@ async def test_a_refusal_is_recorded_once(rack: Rack, change: Callable[[Rack], o
     assert (rack.machines["w1"].log, rack.refusal("w1"), rack.events("FencingRefused").count("w1")) == ([], reason, 1)
 
 
+async def test_a_host_that_answers_only_some_probes_is_slow_and_not_dead(rack: Rack) -> None:
+    w1 = rack.machines["w1"]
+    rack.fail("w1")
+    rack.on_probe = lambda: setattr(w1, "life", "gone" if w1.life == "alive" else "alive")
+    await rack.wait(300)
+    assert (w1.log, rack.runner.states()) == ([], [])
+
+
 async def test_a_host_that_an_operator_switched_off_does_not_count(rack: Rack) -> None:
     rack.coordinator.publisher.update_host("w2", power=PowerRecord(off_by="operator/a"))
     rack.fail("w1", "w2", on=False)
@@ -330,7 +338,8 @@ async def test_nothing_is_asked_without_the_setting_or_about_a_host_whose_kubele
 
 
 @pytest.mark.parametrize(
-    "change", [_machine(life="alive"), _machine(kubelet_stopped=None), _record(paused_until=2e9), lambda r: r.fail("w2")]
+    "change",
+    [_machine(life="alive"), _machine(kubelet_stopped=None), _record(paused_until=2e9), lambda r: r.fail("w2")],
 )
 async def test_the_operation_checks_again(rack: Rack, change: Callable[[Rack], object]) -> None:
     rack.fail("w1")
