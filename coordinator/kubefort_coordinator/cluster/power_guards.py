@@ -16,7 +16,7 @@ from kubefort_coordinator.agents import sessions
 from kubefort_coordinator.clients.etcd.quorum import MemberHealth, quorum, without_quorum
 from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.clients.kubernetes.drain import full_name
-from kubefort_coordinator.cluster import etcd_members, power
+from kubefort_coordinator.cluster import etcd_members, power, witnesses
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records import HostRecord, OperationRecord
 
@@ -128,6 +128,8 @@ async def not_off(coordinator: Coordinator, host: HostRecord, confirmed_at: floa
         return "" if reading.host_state == "off" else reading.message or "its BMC reports no power state"
     if coordinator.sessions.session(host.name).connections:
         return "its agent is connected"
+    if (testimony := await witnesses.probe(coordinator, host)).life == "alive":
+        return f"it responds to other hosts ({testimony})"
     return "its agent has reported since the confirmation" if has_reported(coordinator, host.name, confirmed_at) else ""
 
 

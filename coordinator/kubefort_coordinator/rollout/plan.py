@@ -174,6 +174,9 @@ def warnings(options: RolloutOptions, coordinator: Coordinator) -> tuple[str, ..
     """Name the workers that the rollout skips, and the unreachable hosts that it will wait for."""
     skipped, session = {*options.skipped}, coordinator.sessions.session
     found = [f"unreachable and skipped: {format_names(options.skipped)}"] if skipped else []
-    if absent := [name for name in options.hosts if name not in skipped and not session(name).connections]:
+    absent = [name for name in options.hosts if name not in skipped and not session(name).connections]
+    if off := [name for name in absent if coordinator.records.require_host(name).power.off_at]:
+        found.append(f"powered off: {format_names(off)}; the rollout waits until you run `kfctl node power on HOST`")
+    if absent:
         found.append(f"unreachable: {format_names(absent)}; to skip unreachable workers, pass --on-unreachable=skip")
     return tuple(found)

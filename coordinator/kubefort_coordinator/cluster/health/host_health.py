@@ -35,6 +35,7 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
     if blocker := coordinator.fencing.blocker(host):
         return blocker
     wait = coordinator.sessions.not_converged(host, coordinator.publisher.generation(host))
+    wait = wait and (_switched_off(coordinator, host) or wait)
     stuck = bool(wait) and coordinator.hosts.is_paused(host)
     if coordinator.timers.elapsed("paused-not-converged", host, active=stuck) > PAUSED_GRACE_S:
         coordinator.hosts.require_unpaused(host)
@@ -44,7 +45,13 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
 def healthy(coordinator: Coordinator, host: str) -> str:
     """Check that the host is connected, has converged, and has healthy components."""
     absent = "" if coordinator.sessions.session(host).connections else f"the agent on {host} to connect"
-    return absent or settled(coordinator, host)
+    return _switched_off(coordinator, host) or absent or settled(coordinator, host)
+
+
+def _switched_off(coordinator: Coordinator, host: str) -> str:
+    """Check that Kubefort has not cut the host's power. Its connection and its last status outlast that."""
+    is_off = coordinator.records.require_host(host).power.off_at
+    return f"{host}, which was powered off; run `kfctl node power on {host}`" if is_off else ""
 
 
 def settled(coordinator: Coordinator, host: str) -> str:

@@ -11,12 +11,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.power_record import Fence, FenceArguments
 from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.cluster import power_guards
+from kubefort_coordinator.cluster.power import last_reading
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
@@ -29,8 +30,11 @@ CONFIRMATION_VALID_S = 900.0
 
 
 async def _require_off(coordinator: Coordinator, name: str, confirmed_at: float) -> None:
-    """Raise Refused unless the host is off now. For `confirmed_at`, see power_guards.not_off."""
-    why = await power_guards.not_off(coordinator, coordinator.records.require_host(name), confirmed_at)
+    """Raise Refused unless the host is off now, or Unavailable if its BMC is silent. See not_off for `confirmed_at`."""
+    host = coordinator.records.require_host(name)
+    why, reading = await power_guards.not_off(coordinator, host, confirmed_at), last_reading(coordinator, host)
+    if why and not confirmed_at and reading and reading.failure in ("unreachable", "bad-answer"):
+        raise Unavailable(f"the BMC to confirm again that {name} is off ({reading.message})")
     if confirmed_at and coordinator.clock() - confirmed_at > CONFIRMATION_VALID_S:
         why = why or f"--confirm-off was given more than {CONFIRMATION_VALID_S / 60:.0f} minutes ago"
     if why:

@@ -130,7 +130,7 @@ class PowerOn(PowerPhase):
             return Wait(f"the BMC of {self.host} to report that it is on", POLL_INTERVAL_S)
         record = coordinator.records.require_host(self.host).power
         kept = record if self.unattended else PowerRecord(fence=record.fence, switched_by=record.switched_by)
-        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0, on_at=coordinator.clock()))
+        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0))
         by = self.operation(coordinator).state.requested_by
         coordinator.events.record(self.host, "PoweredOn", f"{self.host} is on, as requested by {by}")
         return DONE
