@@ -67,6 +67,7 @@ class PowerRecord(Document, frozen=True):
         running_boots: The boot IDs of a few other hosts at that time. If all have ended, the cluster has been down.
         held_off: The host failed again after that, and stays off until an operator powers it on.
         switched_by: The ID of the operation that last saw the host off. A resumed cycle does not switch it off again.
+        on_at: When Kubefort last powered the host on, for anyone. The host may still be booting.
     """
 
     off_by: str = ""
@@ -79,3 +80,4 @@ class PowerRecord(Document, frozen=True):
     running_boots: tuple[str, ...] = ()
     held_off: bool = False
     switched_by: str = ""
+    on_at: float = 0.0

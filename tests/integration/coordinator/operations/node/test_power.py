@@ -88,7 +88,7 @@ class Rack:
         try:
             state = await self.run(arguments)
         except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
+            if error.code() != grpc.StatusCode.PERMISSION_DENIED:
                 raise
             return "refused"
         return state.status if state.id else "unchanged"
