@@ -18,13 +18,14 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.overview import SnapshotOverview
+from kubefort.model.power import PowerReading
 from kubefort.model.restore import RestorePlan, RestoreRequest
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
-from kubefort_coordinator.cluster import backup_file, snapshots
+from kubefort_coordinator.cluster import backup_file, power, power_guards, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup, restore_cluster
 from kubefort_coordinator.daemon.leadership import LeaderElection
@@ -32,7 +33,7 @@ from kubefort_coordinator.daemon.metrics.endpoint import Endpoint
 from kubefort_coordinator.pki import operators
 from kubefort_coordinator.state import audit
 from kubefort_coordinator.state.records import Records, Settings
-from kubefort_coordinator.state.store.sqlite import SqliteStore
+from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
 
 
 def parser() -> argparse.ArgumentParser:
@@ -109,6 +110,11 @@ def parser() -> argparse.ArgumentParser:
     )
 
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
+
+    command = add_command("power", "Read a host's BMC while no coordinator is the leader.", "The output is JSON.")
+    command.add_argument("host", metavar="HOST", help="Name of the host.")
+    command.add_argument("--on", action="store_true", help="Also power the host on.")
+    command.add_argument("--force", action="store_true", help="Power on a fenced host that may still have pods.")
     return result
 
 
@@ -147,6 +153,21 @@ def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
             msgspec.convert(each, SnapshotOverview, from_attributes=True)
             for each in snapshots.listed(state_dir, Records(store))
         )
+
+
+async def local_power(state_dir: Path, name: str, *, on: bool, force: bool) -> PowerReading:
+    """Return what a host's BMC reports, and then power the host on if `on` is set. Uses a copy of the state."""
+    with (
+        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
+        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
+    ):
+        host = coordinator.records.require_host(name)
+        if not on:
+            return await power_guards.require_reading(coordinator, host, "status")
+        if host.power.fence and not host.power.fence.pods_gone and not force:
+            raise power_guards.still_fencing(name, "its pods cannot be listed without a leader")
+        with audit.local_command(state_dir, "PowerOn", host=name):
+            return await power.switch(coordinator, host, on=True)
 
 
 def _read_secret() -> str:
@@ -223,6 +244,9 @@ def main() -> None:
             print(document.encode(prepare_restore(arguments.state_dir, secret, request)).decode())
         elif arguments.command == "restore":
             print(restore_backup(arguments.state_dir, arguments.file, _read_secret(), arguments.address))
+        elif arguments.command == "power":
+            work = local_power(arguments.state_dir, arguments.host, on=arguments.on, force=arguments.force)
+            print(document.encode(asyncio.run(work)).decode())
         elif arguments.command == "snapshots":
             print(document.encode(list_snapshots(arguments.state_dir)).decode())
         else:

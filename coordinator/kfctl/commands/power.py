@@ -42,8 +42,8 @@ def status(context: click.Context, host: str, output: Output) -> None:
 def on(context: click.Context, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Power on a host.
 
-    The command does not wait for HOST to boot. It needs neither the Kubernetes API nor an etcd quorum. If unattended
-    fencing held HOST off, it may be powered on unattended again afterwards.
+    The command does not wait for HOST to boot. It needs neither the Kubernetes API nor an etcd quorum. If no
+    coordinator is the leader, run it as root on a control-plane host.
 
     \b
     Examples:

@@ -142,3 +142,11 @@ async def left_on_node(coordinator: Coordinator, name: str) -> str:
         return f"pod {full_name(going[0])}"
     volumes = await out_of_service.attached_volumes(kubernetes, name, staying)
     return f"the attachment of PersistentVolume {volumes[0]}" if volumes else ""
+
+
+def still_fencing(name: str, why: str) -> Refused:
+    """Return the refusal to power on a fenced host that could start its old pods."""
+    return Refused(
+        f"cannot power on {name}: it is being fenced, and {why}",
+        f"run `kfctl node fence {name}` to finish, or pass --force to accept that a pod may run twice",
+    )

@@ -130,7 +130,7 @@ class PowerOn(PowerPhase):
             return Wait(f"the BMC of {self.host} to report that it is on", POLL_INTERVAL_S)
         record = coordinator.records.require_host(self.host).power
         kept = record if self.unattended else PowerRecord(fence=record.fence, switched_by=record.switched_by)
-        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0))
+        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0, on_at=coordinator.clock()))
         by = self.operation(coordinator).state.requested_by
         coordinator.events.record(self.host, "PoweredOn", f"{self.host} is on, as requested by {by}")
         return DONE
@@ -145,10 +145,7 @@ async def _require_pods_gone(coordinator: Coordinator, host: HostRecord) -> None
     except Unavailable as error:
         why = f"its pods cannot be listed: {error.message}"
     if why:
-        raise Refused(
-            f"cannot power on {host.name}: it is being fenced, and {why}",
-            f"run `kfctl node fence {host.name}` to finish, or pass --force to accept that a pod may run twice",
-        )
+        raise power_guards.still_fencing(host.name, why)
 
 
 def phases(arguments: PowerArguments, coordinator: Coordinator) -> tuple[Phase, ...]:

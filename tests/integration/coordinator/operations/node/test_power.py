@@ -11,13 +11,14 @@ from uuid import uuid4
 
 import grpc.aio
 import pytest
-from kubefort.errors import Unavailable
+from kubefort.errors import Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.cluster import Taint
 from kubefort.model.operation import LabelArguments, NodeChange, OperationState
 from kubefort.model.power import Bmc, PowerReading
-from kubefort.model.power_record import FenceArguments, PowerAction, PowerArguments, PowerRecord
+from kubefort.model.power_record import Fence, FenceArguments, PowerAction, PowerArguments, PowerRecord
 from kubefort.v1.control_pb2 import GetPowerRequest
+from kubefort_coordinator import main
 from kubefort_coordinator.agents import sessions
 from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
@@ -64,7 +65,9 @@ class Rack:
 
     def bmc(self, name: str = "w-1", protocol: Protocol = "ipmi", *, swapped: bool = False) -> Emulator:
         uuid, store = str(uuid4()), self.coordinator.pki.store_file
-        found = self.stack.enter_context(running_bmc(self.directory / name, protocol, str(uuid4()) if swapped else uuid))
+        found = self.stack.enter_context(
+            running_bmc(self.directory / name, protocol, str(uuid4()) if swapped else uuid)
+        )
         host = self.running.world.host_named(name)
         host.product_uuid = uuid
         ca = store(found.ca_file.read_bytes()) if protocol == "redfish" else ""
@@ -115,7 +118,9 @@ class Rack:
 
     async def attach(self, volume: str) -> None:
         spec = {"attacher": "csi.example.org", "nodeName": "w-1", "source": {"persistentVolumeName": volume}}
-        await self.api.apply({"apiVersion": STORAGE, "kind": "VolumeAttachment", "metadata": {"name": volume}, "spec": spec})
+        await self.api.apply(
+            {"apiVersion": STORAGE, "kind": "VolumeAttachment", "metadata": {"name": volume}, "spec": spec}
+        )
 
     async def node(self) -> tuple[str | None, list[str]]:
         """Return the value of the out-of-service taint, and the pods."""
@@ -163,7 +168,19 @@ async def test_off_and_on_need_no_api_and_a_second_run_changes_nothing(rack: Rac
     assert document.decode(answer.reading, PowerReading, "reading").host_state == "off"
     power.save(rack.coordinator, "w-1", held_off=True, powered_on_at=1.0)
     assert [await rack.power("on"), await rack.power("on"), bmc.requests()] == ["succeeded", "unchanged", ["off", "on"]]
-    assert replace(rack.record(), switched_by="") == PowerRecord()
+    assert replace(rack.record(), switched_by="", on_at=0.0) == PowerRecord()
+
+
+@pytest.mark.slow
+async def test_without_a_leader_a_copy_of_the_state_powers_a_host_on(rack: Rack) -> None:
+    bmc, directory = rack.bmc(), rack.coordinator.directory
+    bmc.set_power(False)
+    power.save(rack.coordinator, "w-1", fence=Fence())
+    assert (await main.local_power(directory, "w-1", on=False, force=False)).host_state == "off"
+    with pytest.raises(Refused):
+        await main.local_power(directory, "w-1", on=True, force=False)
+    assert not bmc.on
+    assert ((await main.local_power(directory, "w-1", on=True, force=True)).state, bmc.on) == ("off", True)
 
 
 @pytest.mark.slow
@@ -224,7 +241,9 @@ async def test_fence_moves_pods_and_volumes_and_the_taint_goes_when_the_host_is_
     bmc, host = rack.bmc(), rack.running.world.host_named("w-1")
     await rack.use_api_server()
     claim = {"volumeName": "logs", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}
-    await rack.api.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "logs"}, "spec": claim})
+    await rack.api.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "logs"}, "spec": claim}
+    )
     await rack.attach("logs")
     await rack.attach("db")
     await host.stop()
