@@ -31,7 +31,7 @@ def _is_marked(host: HostRecord | None) -> bool:
 async def check(coordinator: Coordinator, name: str) -> None:
     """Update one host, unless an operation is switching it. Raises KubefortError if the API does not respond."""
     host = coordinator.records.require_host(name)
-    if operation_on(coordinator, name):
+    if operation_on(coordinator, name) or coordinator.records.is_unconfirmed():
         return
     record = host.power
     if record.off_at and has_reported(coordinator, name, record.off_at):

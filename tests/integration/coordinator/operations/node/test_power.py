@@ -125,7 +125,7 @@ class Rack:
     async def node(self) -> tuple[str | None, list[str]]:
         """Return the value of the out-of-service taint, and the pods."""
         taint = out_of_service.taint_of(await self.api.get("Node", "w-1") or {})
-        return taint and taint["value"], [pod["metadata"]["name"] for pod in await self.api.list("Pod")]
+        return taint["value"] if taint else None, [pod["metadata"]["name"] for pod in await self.api.list("Pod")]
 
 
 @pytest.fixture
@@ -220,8 +220,9 @@ async def test_quorum_guard_counts_hosts_being_switched_and_not_dead_ones(
 @pytest.mark.slow
 async def test_a_cycle_happens_once_whatever_crashes_or_resumes(rack: Rack, monkeypatch: pytest.MonkeyPatch) -> None:
     bmc, world = rack.bmc(protocol="redfish"), rack.running.world
-    pause_once(monkeypatch, power.PowerOn, lambda: bmc.set_power(True) or Pause("as if the answer was lost"))
+    pause_once(monkeypatch, power.PowerOn, lambda: Pause("stopped"))
     state = await rack.run(PowerArguments("w-1", "cycle"))
+    bmc.set_power(True)  # as if only the BMC's answer was lost
     world.server.runner.resume(state.id)
     assert (await rack.running.end(state.id)).status == "succeeded"
     assert (bmc.requests().count("off"), bmc.on) == (1, True)
