@@ -10,6 +10,8 @@ import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint, VirtualIP
+from kubefort.model.power import Bmc
+from kubefort.model.power_record import PowerRecord
 from kubefort.model.spec import (
     Artifact,
     EtcdMembership,
@@ -171,6 +173,8 @@ def test_upgrading_host_spec_has_old_and_new_version() -> None:
 HOST_VALUES: dict[str, Any] = {
     "previous_addresses": ("192.0.2.77",),
     "left_behind": True,
+    "bmc": Bmc("ipmi://bmc", "admin", "password"),
+    "power": PowerRecord(off_by="admin"),
     "self_upgrade": SelfUpgradeSpec(1, "2.0", (), (), 60),
     "overrides": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
