@@ -120,6 +120,7 @@ class Control(ControlServiceServicer):
         return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(self._coordinator)))
 
     async def GetPower(self, request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:
+        check_host_name(request.name)
         host = self._coordinator.records.require_host(request.name)
         reading = await power_guards.require_reading(self._coordinator, host, "status")
         return wire.GetPowerResponse(reading=document.encode(reading))
