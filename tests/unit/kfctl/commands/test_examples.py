@@ -28,6 +28,7 @@ READ_ONLY = {
     "audit",
     "logs",
     "vip status",
+    "node power status",
     "plan",
     "doctor",
     "dashboard",
