@@ -28,6 +28,9 @@ def main() -> int:
     commands.add_parser("clean", help="remove every lab, host image and cached file")
     commands.add_parser("list", help="list the hosts with their address and power state")
     commands.add_parser("ssh", help="open a root shell on a host").add_argument("host")
+    power = commands.add_parser("power", help="cut or restore a host's power")
+    power.add_argument("host")
+    power.add_argument("state", choices=("on", "off"))
     commands.add_parser("logs", help="collect every host's logs").add_argument("directory", type=Path)
     commands.add_parser("bundle", help="build a Kubernetes bundle and print its directory").add_argument("version")
     options = parser.parse_args()
@@ -61,6 +64,8 @@ def _do(options: argparse.Namespace) -> int:
     elif options.command == "ssh":
         command = lab.host(options.host).login_command(terminal=sys.stdin.isatty())
         os.execvp(command[0], command)
+    elif options.command == "power":
+        (lab.restore_power if options.state == "on" else lab.cut_power)(lab.host(options.host))
     elif options.command == "logs":
         lab.logs(options.directory)
     elif options.command == "bundle":

@@ -18,7 +18,22 @@ from tests.lab.shell import CommandError, run, run_coded, until
 
 ENTER = Path(__file__).parent / "enter"
 
-_BOOT = """
+_UUID_FILE = "/lab-dmi/id/product_uuid"
+_DMI = """
+if [ -d /lab-dmi ] && ! mountpoint -q /sys/class; then
+    mkdir /run/lab-class
+    mount -t tmpfs -o mode=755 tmpfs /run/lab-class
+    mount --make-private /run/lab-class
+    for class in $(ls /sys/class | grep -vx dmi); do
+        mount --bind --mkdir "/sys/class/$class" "/run/lab-class/$class"
+    done
+    mount --bind --mkdir /lab-dmi /run/lab-class/dmi
+    mount --rbind /run/lab-class /sys/class
+fi
+"""
+"""Shows /lab-dmi as /sys/class/dmi. The machine may have no such directory to mount on, so this replaces its parent."""
+
+_BOOT = f"""{_DMI}
 cat /proc/sys/kernel/random/uuid >/run/lab-boot-id
 mount --bind /run/lab-boot-id /proc/sys/kernel/random/boot_id
 exec /usr/sbin/lab-entry
@@ -84,6 +99,8 @@ class ContainerHost(Host):
         return ["docker", "exec", "-it" if terminal else "-i", self.container, "bash", "-l"]
 
     def _inside(self, *argv: str | Path) -> list[str]:
+        if self._frozen.exists():
+            raise HostOff(f"{self.name} is frozen")
         return [str(word) for word in (ENTER, self._pid(), *argv)]
 
     def _on_files(self, *argv: str | Path) -> list[str]:
@@ -92,6 +109,20 @@ class ContainerHost(Host):
     @property
     def powered(self) -> bool:
         return self._find_pid() is not None
+
+    def set_product_uuid(self, uuid: str) -> None:
+        """Give the host its own /sys/class/dmi/id/product_uuid, now and at every boot."""
+        self.write(_UUID_FILE, f"{uuid}\n", 0o400)
+        self.run("sh", "-ec", _DMI)
+
+    def freeze(self) -> None:
+        """Stop every process until the host is killed. The kernel still answers pings and accepts connections."""
+        self._frozen.touch()
+        run("docker", "pause", self.container)
+
+    @property
+    def _frozen(self) -> Path:
+        return self.directory / f"{self.name}.frozen"
 
     def _power_on(self) -> None:
         self.disk.attach()
@@ -108,6 +139,9 @@ class ContainerHost(Host):
         if pid is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, 9)
+        if self._frozen.exists():  # a frozen process cannot die
+            run("docker", "unpause", self.container, check=False)
+            self._frozen.unlink(missing_ok=True)
 
     def wait_off(self, timeout: float = 60.0) -> None:
         def off() -> bool:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import shutil
+import sys
 import threading
+import uuid
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,6 +15,7 @@ from types import TracebackType
 from typing import NotRequired, TypedDict, TypeVar
 
 from tests.lab import image, machine, network, vm_image
+from tests.lab.bmc import Emulator, Protocol
 from tests.lab.container import ContainerHost
 from tests.lab.host import Host
 from tests.lab.logs import collect
@@ -22,7 +26,19 @@ from tests.lab.vm import VirtualMachine
 
 T = TypeVar("T")
 FIRST_ADDRESS = 11
+BMC_PORTS = 6200
+"""A BMC listens on this port plus the last byte of its host's address."""
 KINDS: dict[str, type[Host]] = {"container": ContainerHost, "vm": VirtualMachine}
+
+_MACHINE = """#!/bin/sh -e
+if [ "$1" != state ]; then
+    cd "{repository}"
+    exec "{python}" -m tests.lab --lab {host.lab} power {host.name} "$1"
+fi
+state=$(docker inspect -f '{{{{.State.Running}}}} {{{{.State.ExitCode}}}}' {host.container})
+case $state in true* | *' 129') echo on ;; *) echo off ;; esac
+"""
+"""What a BMC is wired to: see bmc-chassis. Exit code 129 is the middle of a reboot, in which the power stays on."""
 
 
 class _State(TypedDict):
@@ -142,6 +158,10 @@ class Lab:
 
     def remove(self, *hosts: Host) -> None:
         """Delete these hosts and their disks."""
+        for bmc in (self.bmc(host) for host in hosts if self._state["hosts"].get(host.name, {}).get("bmc")):
+            bmc.stop()
+            run("flock", bmc.directory / "machine.lock", "true", timeout=180)  # it may be switching
+            shutil.rmtree(bmc.directory)
         each(lambda host: host.remove(), hosts)
         with self._lock:
             for host in hosts:
@@ -200,6 +220,39 @@ class Lab:
         with self._lock:
             host.address = self._state["hosts"][host.name]["address"] = address
             self._save()
+
+    # -- BMCs
+
+    def add_bmc(self, host: Host, protocol: Protocol) -> Emulator:
+        """Give a container host on the flat network a system UUID, and a BMC that switches its power.
+
+        The BMC listens on the machine's address, which every host reaches in spite of partitions.
+        """
+        assert isinstance(host, ContainerHost)
+        host.set_product_uuid(self._uuid(host))
+        with self._lock:
+            (self._directory / f"{host.name}.bmc").mkdir(exist_ok=True)
+            self._state["hosts"][host.name]["bmc"] = protocol
+            self._save()
+        self.wire(self.bmc(host), host)
+        return self.bmc(host)
+
+    def bmc(self, host: Host) -> Emulator:
+        """Return the BMC that `add_bmc` gave to this host."""
+        protocol: Protocol = "ipmi" if self._state["hosts"][host.name]["bmc"] == "ipmi" else "redfish"
+        prefix, _, number = host.address.rpartition(".")
+        return Emulator(self._directory / f"{host.name}.bmc", protocol, f"{prefix}.1", BMC_PORTS + int(number))
+
+    def wire(self, bmc: Emulator, host: Host) -> None:
+        """Make the BMC at this address report and switch `host`, which may be another host than before."""
+        assert isinstance(host, ContainerHost)
+        script = _MACHINE.format(host=host, repository=Path(__file__).parents[2], python=sys.executable)
+        (bmc.directory / "machine").write_text(script)
+        (bmc.directory / "machine").chmod(0o755)
+        bmc.start(self._uuid(host))
+
+    def _uuid(self, host: Host) -> str:
+        return str(uuid.uuid5(uuid.NAMESPACE_DNS, f"{host.name}.{self.name}"))
 
     # -- faults that affect several hosts
 
@@ -260,6 +313,8 @@ class Lab:
     def logs(self, directory: Path) -> None:
         """Collect each host's logs and state in `directory`/HOST/. A dead host does not cause an error."""
         each(lambda host: collect(host, directory / host.name), self.hosts)
+        for file in (*self._directory.glob("*.bmc/*log"), *self._directory.glob("*.bmc/requests")):
+            shutil.copy(file, directory / f"{file.parent.name}.{file.name}")
         for router in self._routers:
             router.logs(directory / router.name)
         say(f"logs are in {directory}")
