@@ -99,7 +99,7 @@ class ContainerHost(Host):
         return ["docker", "exec", "-it" if terminal else "-i", self.container, "bash", "-l"]
 
     def _inside(self, *argv: str | Path) -> list[str]:
-        if self._frozen.exists():
+        if self.frozen:
             raise HostOff(f"{self.name} is frozen")
         return [str(word) for word in (ENTER, self._pid(), *argv)]
 
@@ -121,6 +121,10 @@ class ContainerHost(Host):
         run("docker", "pause", self.container)
 
     @property
+    def frozen(self) -> bool:
+        return self._frozen.exists()
+
+    @property
     def _frozen(self) -> Path:
         return self.directory / f"{self.name}.frozen"
 
@@ -139,7 +143,7 @@ class ContainerHost(Host):
         if pid is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, 9)
-        if self._frozen.exists():  # a frozen process cannot die
+        if self.frozen:  # a frozen process cannot die
             run("docker", "unpause", self.container, check=False)
             self._frozen.unlink(missing_ok=True)
 

@@ -11,31 +11,30 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from tests.lab import Host, Lab, bundle, until
+from tests.lab import Host, Lab, LabError, bundle, until
 from tests.lab.artifacts import CURRENT
-from tests.lab.bmc import Emulator
 from tests.lab.container import ContainerHost
 from tests.support.cluster import checks
-from tests.support.cluster.operator import Operator
+from tests.support.cluster.operator import ADMIN, CLUSTER_FILE, Operator
 
 TAINT = "node.kubernetes.io/out-of-service"
 WITNESS_PORT = 6100
 
 
-def build(lab: Lab, store: str = "sqlite", fencing: bool = True) -> Operator:
+def build(lab: Lab, store: str = "sqlite") -> Operator:
     """Build three control-plane hosts and two workers. cp2 and w1 have IPMI, and the others Redfish."""
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 2)
     for number, host in enumerate(operator.hosts):
         lab.add_bmc(host, "ipmi" if number % 2 else "redfish")
-    configure(operator, store, fencing)
+    configure(operator, store)
     operator.build_from_file()
     checks.nodes_ready(operator)
     checks.system_pods_ready(operator)
     return operator
 
 
-def configure(operator: Operator, store: str, fencing: bool) -> None:
-    """Put the BMCs into the operator's settings, and their files on the first host. A worker's certificate is pinned."""
+def configure(operator: Operator, store: str) -> None:
+    """Put the BMCs into the settings, and their files on the first host. A worker's certificate is pinned."""
     entries = []
     for host in operator.hosts:
         bmc = operator.lab.bmc(host)
@@ -47,7 +46,13 @@ def configure(operator: Operator, store: str, fencing: bool) -> None:
             entry["caFile"] = f"{host.name}-ca.pem"
             operator.first.put(bmc.ca_file, f"/root/{entry['caFile']}")
         entries.append({"name": host.name, "role": operator.role(host), "address": host.address, "bmc": entry})
-    operator.settings |= {"hosts": entries, "store": store, "fencing": {"enabled": fencing}}
+    operator.settings |= {"hosts": entries, "store": store, "fencing": {"enabled": True}}
+
+
+def apply(operator: Operator, **settings: Any) -> None:
+    """Apply the operator's cluster.yaml, with these settings replaced."""
+    operator.first.write(CLUSTER_FILE, json.dumps(json.loads(operator.cluster_file()) | settings))
+    operator.kfctl("apply", "-f", CLUSTER_FILE, "--yes")
 
 
 def freeze(host: Host) -> None:
@@ -55,36 +60,59 @@ def freeze(host: Host) -> None:
     host.freeze()
 
 
+def is_frozen(host: Host) -> bool:
+    return isinstance(host, ContainerHost) and host.frozen
+
+
 def boot_id(host: Host) -> str:
-    """Return the ID of the host's current boot, or "" if it is off."""
-    return host.read("/run/lab-boot-id") if host.powered else ""
+    """Return the ID of the host's current boot, or "" if it is off or has only just started."""
+    try:
+        return host.read("/run/lab-boot-id")
+    except LabError:
+        return ""
+
+
+def nodes(shell: Host) -> dict[str, Any]:
+    """Return the nodes by name, from the API server on this control-plane host."""
+    command = ("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{shell.address}:6443", "get", "--raw")
+    return {node["metadata"]["name"]: node for node in json.loads(shell.run(*command, "/api/v1/nodes"))["items"]}
+
+
+def taints(node: Any) -> list[str]:
+    return [taint["key"] for taint in node["spec"].get("taints", ())]
 
 
 def tainted(operator: Operator) -> set[str]:
     """Return the nodes that have the out-of-service taint."""
-    nodes = operator.get("nodes")["items"]
-    return {n["metadata"]["name"] for n in nodes if any(t["key"] == TAINT for t in n["spec"].get("taints", ()))}
+    shell = next(host for host in operator.control_planes if host.powered and not is_frozen(host))
+    return {name for name, node in nodes(shell).items() if TAINT in taints(node)}
+
+
+def refusals(shell: Host) -> dict[str, str]:
+    """Return why the coordinator leaves each missing host as it is."""
+    found = {host["name"]: (host.get("power") or {}).get("refusal") for host in view(shell, "nodes")}
+    return {name: refusal["reason"] for name, refusal in found.items() if refusal}
 
 
 def wait_until_whole(operator: Operator, timeout: float = 240.0) -> None:
     """Wait until every host is on and connected, and every node is Ready and has no taint of a failure."""
 
     def whole() -> bool:
-        if not all(host.powered for host in operator.hosts):
-            return False
-        nodes = operator.get("nodes")["items"]
-        taints = [taint["key"] for node in nodes for taint in node["spec"].get("taints", ())]
-        if any(key.startswith("node.kubernetes.io/") for key in taints):
-            return False
-        ready = all(checks.condition(node, "Ready") for node in nodes)
-        return ready and all(host["connected"] for host in view(operator.first, "nodes"))
+        for name, node in nodes(operator.first).items():
+            if not checks.condition(node, "Ready") or any("node.kubernetes.io/" in key for key in taints(node)):
+                raise LabError(f"node {name} is not Ready, or has one of the taints {taints(node)}")
+        connected = all(host["connected"] for host in view(operator.first, "nodes"))
+        return connected and all(host.powered for host in operator.hosts)
 
     operator.retry("all hosts are back, without taints", whole, timeout)
 
 
 def view(shell: Host, *command: str) -> Any:
     """Return the JSON output of a kfctl command, also if its exit code reports a problem."""
-    return json.loads(shell.run("sh", "-c", 'kfctl "$@" -o json || true', "sh", *command, timeout=120))
+    output = shell.run("sh", "-c", 'kfctl "$@" -o json || true', "sh", *command, timeout=120)
+    if not output or (isinstance(found := json.loads(output), dict) and found.get("type") == "error"):
+        raise LabError(f"kfctl {' '.join(command)} failed on {shell.name}: {output}")
+    return found
 
 
 @dataclass(frozen=True)
