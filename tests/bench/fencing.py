@@ -98,7 +98,10 @@ class Bench:
         bmc, boot = self.lab.bmc(host), power.boot_id(host)
         with self.spared(but=host):
             begin = time.time()
-            {"power cut": self.lab.cut_power, "freeze": power.freeze, "partition": self.cut_off}[fault](host)
+            if fault == "freeze":
+                power.freeze(host)
+            else:
+                (self.cut_off if fault == "partition" else self.lab.cut_power)(host)
             took = self.witness.wait_for_move(old, 180).at - begin
             self.rounds.append({"fault": fault, "bmc": bmc.protocol, "recovery_s": round(took, 1)})
             say(json.dumps(self.rounds[-1]))
