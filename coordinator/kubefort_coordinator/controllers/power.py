@@ -149,6 +149,9 @@ class Controller:
         except KubefortError as error:
             watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
             LOG.warning("cannot examine a missing host", host=name, error=error.message)
+        except Exception:  # no host may stop the coordinator
+            watch.due = coordinator.monotonic() + RETRY_S
+            LOG.exception("cannot examine a missing host", host=name)
 
     async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> Evidence:
         """Ask only for what can change the decision, so that an outage of many hosts costs about one call a second."""
@@ -206,7 +209,7 @@ class Controller:
         """Wait longer after each attempt that failed. What an operator has stopped stays stopped."""
         coordinator = self._coordinator
         absence, last = evidence.absence_of(coordinator, name), evidence.latest(coordinator, name, POWER, FENCE)
-        vanished = coordinator.sessions.session(name).last_seen or absence.renewed
+        vanished = evidence.vanished_at(coordinator, name)
         is_marked = coordinator.records.require_host(name).power.off_at  # until the host is seen again
         state = last.state if last and (last.state.ended > vanished if vanished else is_marked) else None
         if state and state.status in ("aborted", "paused"):

@@ -34,7 +34,8 @@ async def check(coordinator: Coordinator, name: str) -> None:
     if operation_on(coordinator, name) or coordinator.records.is_unconfirmed():
         return
     record = host.power
-    if record.off_at and has_reported(coordinator, name, record.off_at):
+    is_connected = coordinator.sessions.session(name).connections  # the times alone mislead if the clock is set back
+    if record.off_at and is_connected and has_reported(coordinator, name, record.off_at):
         record = replace(record, off_at=0.0, off_by="", held_off=False)
         coordinator.publisher.update_host(name, power=record)
     if record.fence is None:
@@ -43,11 +44,11 @@ async def check(coordinator: Coordinator, name: str) -> None:
     node = await kubernetes.get("Node", name)
     is_ready = node is not None and readiness(node)[0]  # which it also is for 50 s after a power cut
     ready_s = coordinator.timers.elapsed("returned", name, active=is_ready)
-    if node is None or not is_ready:
+    if node is None or out_of_service.is_silent(node):  # to be Ready, it may need a pod that the taint keeps away
         return
     if not record.fence.pods_gone or out_of_service.boot_id(node) == record.fence.boot_id:
         runs_old = None  # a host that was only frozen still has its containers
-        with contextlib.suppress(KubefortError, TimeoutError):
+        with contextlib.suppress(KubefortError, TimeoutError, RecursionError):  # the host writes the answer
             runs_old = await within(KUBELET_TIMEOUT_S, out_of_service.runs_deleted_pods(kubernetes, name))
         waited = ready_s >= UNVERIFIED_S and has_reported(coordinator, name, record.fence.at)
         if runs_old or (runs_old is None and not waited):
@@ -76,6 +77,8 @@ async def run(coordinator: Coordinator) -> None:
             await check(coordinator, name)
         except KubefortError as error:
             LOG.debug("cannot check a fenced host", host=name, error=error.message)
+        except Exception:  # no host may stop the coordinator
+            LOG.exception("cannot check a fenced host", host=name)
 
     records.watchers.append(watch)
     try:

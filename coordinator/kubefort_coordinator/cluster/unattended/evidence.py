@@ -67,20 +67,25 @@ def absence_of(coordinator: Coordinator, name: str) -> Absence:
     return known
 
 
+def vanished_at(coordinator: Coordinator, name: str) -> float:
+    """Return when a disconnected host was last heard of, in seconds since 1970, or 0 if that is not known."""
+    return coordinator.sessions.session(name).last_seen or absence_of(coordinator, name).renewed
+
+
 def latest(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord | None:
     """Return the newest operation of one of these kinds that affects a host."""
     operations = reversed(coordinator.records.operations())
     return next((each for each in operations if each.state.kind in kinds and name in each.hosts), None)
 
 
-def switched_off(host: HostRecord, now: float) -> Refusal | None:
-    """Return why the host's record says that it is to be left as it is, or None."""
+def switched_off(host: HostRecord, since: float) -> Refusal | None:
+    """Return why the host's record says to leave it as it is, or None. A pause counts if it ends after `since`."""
     power_on = f"run `kfctl node power on {host.name}`"
     if host.power.off_by:
         return Refusal("SwitchedOff", f"{host.power.off_by} switched it off", power_on)
     if host.power.announced == "shutdown":
         return Refusal("SwitchedOff", "it was shut down", power_on)
-    if host.paused_until > now:
+    if host.paused_until > since:
         return Refusal("Paused", "an operator has paused it", f"run `kfctl node unpause {host.name}`")
     return None
 
@@ -98,7 +103,8 @@ def excuse(coordinator: Coordinator, host: HostRecord) -> Refusal | None:
         return Refusal("Unconfirmed", message, "run `kfctl coordinator confirm`")
     if coordinator.records.settings().address in (host.address, *host.previous_addresses):
         return Refusal("OwnHost", "it runs this coordinator", f"on {host.name}, run `systemctl status kubefort-agent`")
-    if refusal := switched_off(host, coordinator.clock()):
+    # Work on the hardware often takes longer than the pause.
+    if refusal := switched_off(host, min(coordinator.clock(), vanished_at(coordinator, host.name) or inf)):
         return refusal
     if host.power.held_off and host.power.fence and host.power.fence.pods_gone:
         return held_off(host.name)
@@ -188,14 +194,17 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
     """Combine what has been observed with the records. `ready` is from `read_node`."""
     cluster, absence = coordinator.records.require_cluster().cluster, absence_of(coordinator, host.name)
     now, wall, record = coordinator.monotonic(), coordinator.clock(), host.power
-    vanished = coordinator.sessions.session(host.name).last_seen or absence.renewed
+    vanished, on_at = vanished_at(coordinator, host.name), record.on_at
+    if vanished > record.powered_on_at or not (checks.power and checks.power.host_state == "off"):
+        on_at = max(on_at, record.powered_on_at)  # a BMC can obey although its answer is lost
     boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
     # If another host has booted since this one vanished, both may have lost power, and this one is only slower.
-    starts = [wall - each for each in (record.on_at, hosts.last_boot) if each > vanished]
+    starts = [wall - each for each in (on_at, hosts.last_boot) if each > vanished]
     all_were_down = bool(record.running_boots and hosts.boots) and {*record.running_boots}.isdisjoint(hosts.boots)
-    was_powered_on = wall - LAPSE_S < record.powered_on_at <= record.on_at  # the BMC may have failed to do it
+    was_powered_on = wall - LAPSE_S < record.powered_on_at <= on_at
+    lost_power = absence.bmc_returned and vanished > on_at  # a fault can also reset the BMC at every power-on
     timeout_s = None
-    if record.on_at <= vanished:  # otherwise a power cycle has ended the reboot
+    if on_at <= vanished:  # otherwise a power cycle has ended the reboot
         timeout_s = boot_timeout_s if record.announced == "reboot" else None
         timeout_s = _requested_reboot(coordinator, host, vanished) or timeout_s
     still_s = now - absence.lease_at if absence.lease else 0.0
@@ -213,7 +222,7 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         lease_renewed=absence.lease_changed and still_s < LEASE_STILL_S,
         power=checks.power,
         started_s=min(now - absence.powered_at, *starts, inf),
-        spent=record.held_off or (was_powered_on and not all_were_down and not absence.bmc_returned),
+        spent=record.held_off or (was_powered_on and not all_were_down and not lost_power),
         pods_remain=record.fence is not None and not record.fence.pods_gone,
         reboot_timeout_s=timeout_s,
     )
@@ -235,6 +244,14 @@ def _requested_reboot(coordinator: Coordinator, host: HostRecord, vanished: floa
     return msgspec.convert(reboot.arguments, RebootArguments).timeout_s
 
 
+def require_allowed(coordinator: Coordinator, host: HostRecord, verb: str) -> None:
+    """Raise Refused if the settings or the host's record no longer allow an unattended operation to switch it."""
+    if not coordinator.records.require_cluster().cluster.fencing.enabled:
+        raise Refused(f"cannot {verb} {host.name}: fencing.enabled is no longer set")
+    if refusal := excuse(coordinator, host):
+        raise Refused(f"cannot {verb} {host.name}: {refusal.message}", refusal.hint)
+
+
 async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = False) -> Evidence:
     """Collect all evidence again, right before an unattended fence or power cycle switches a host off.
 
@@ -244,14 +261,13 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
     checks = await check(coordinator, host)
     ready = await read_node(coordinator, name)
     host = coordinator.records.require_host(name)
-    if not coordinator.records.require_cluster().cluster.fencing.enabled:
-        raise Refused(f"cannot {verb} {name}: fencing.enabled is no longer set")
+    require_allowed(coordinator, host, verb)
     if coordinator.sessions.session(name).connections:
         raise Refused(f"cannot {verb} {name}: its agent has connected")
     evidence = weigh(coordinator, host, census(coordinator), ready, checks)
     if cycle:  # the timeout has passed already, possibly under another leader
         evidence = replace(evidence, reboot_timeout_s=evidence.reboot_timeout_s and 0.0)
-    decision = excuse(coordinator, host) or decide(evidence, switch_off=True)
+    decision = decide(evidence, switch_off=True)
     if isinstance(decision, Refusal):
         error = Unavailable if decision.reason in ("JustElected", "NoEvidence") else Refused
         raise error(f"cannot {verb} {name}: {decision.message}", decision.hint)

@@ -121,10 +121,11 @@ class PowerOn(PowerPhase):
         host = coordinator.records.require_host(self.host)
         if not self.force:
             await _require_pods_gone(coordinator, host)
-        if self.unattended:
-            if host.power.off_by:
-                raise Refused(f"not powering on {self.host}: {host.power.off_by} switched it off")
+        if self.unattended and not coordinator.sessions.session(self.host).connections:
+            evidence.require_allowed(coordinator, coordinator.records.require_host(self.host), "power on")
             save(coordinator, self.host, powered_on_at=coordinator.clock())  # first, so that a crash cannot lose it
+        if absence := coordinator.absences.get(self.host):  # unlike `on_at`, this holds if the clock is set forward
+            absence.powered_at = coordinator.monotonic()
         before = await power.switch(coordinator, host, on=True)
         if before.state != "on" and (await power.read(coordinator, host)).state != "on":
             return Wait(f"the BMC of {self.host} to report that it is on", POLL_INTERVAL_S)

@@ -15,7 +15,7 @@ from kubefort.model.cluster import Cluster, RebootSchedule
 from kubefort.model.health import Life
 from kubefort.model.operation import OperationState
 from kubefort.model.power import Bmc, Fencing, PowerReading
-from kubefort.model.power_record import PowerArguments, PowerRecord
+from kubefort.model.power_record import Fence, PowerArguments, PowerRecord
 from kubefort.model.reboot import RebootArguments
 from kubefort.model.spec import EtcdMembership
 from kubefort.model.status import Facts, NodeStatus
@@ -27,7 +27,7 @@ from kubefort_coordinator.controllers import power as controller
 from kubefort_coordinator.controllers import returned_hosts
 from kubefort_coordinator.engine import journal
 from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.node import reboot
+from kubefort_coordinator.operations.node import fence, reboot
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, OperationRecord, RebootState, Settings
 from msgspec.structs import replace
@@ -47,6 +47,7 @@ class Machine:
     life: Life = "alive"
     kubelet_stopped: float | None = None
     bmc: str = "works"
+    ready: str = "True"
     boots: int = 0
     booted: float = 0.0
     taints: list[Any] = field(default_factory=list)
@@ -150,7 +151,7 @@ class Rack:
         if action != "read":
             machine.on = action == "on"
             machine.log.append(action)
-        return before
+        return PowerReading(failure="unreachable") if (machine.bmc, action) == ("loses answers", "on") else before
 
     async def probe(self, coordinator: Coordinator, host: HostRecord) -> witnesses.Testimony:
         self.calls += 1
@@ -164,7 +165,7 @@ class Rack:
         renewed = machine.kubelet_stopped or self.now // 10 * 10
         if kind == "Lease":
             return {"spec": {"renewTime": datetime.fromtimestamp(renewed, UTC).isoformat()}}
-        ready = {"type": "Ready", "status": "Unknown" if self.now - renewed >= 50 else "True"}
+        ready = {"type": "Ready", "status": "Unknown" if self.now - renewed >= 50 else machine.ready}
         status = {"conditions": [ready], "nodeInfo": {"bootID": f"{name}-{machine.boots}"}}
         return {"metadata": {"name": name}, "spec": {"taints": machine.taints}, "status": status}
 
@@ -380,6 +381,83 @@ async def test_a_reboot_that_hangs_gets_one_power_cycle(rack: Rack, requested: b
         assert await phase._reboot(rack.coordinator, "w1", rack.host("w1").reboot)
     await rack.wait(3 * BOOT_S)
     assert (w1.log, rack.refusal("w1")) == (["off", "on", "off", "taint"], "HeldOff")
+
+
+async def test_a_power_on_counts_although_the_answer_of_the_bmc_is_lost(rack: Rack) -> None:
+    w1 = rack.machines["w1"]
+    rack.fail("w1")
+    w1.bmc = "loses answers"
+    await rack.wait(50)
+    rack.elect("cp2")
+    await rack.wait(BOOT_S - 10)
+    assert (w1.log, rack.refusal("w1")) == (FENCED_AND_STARTED, "Booting")
+    await rack.wait(BOOT_S)
+    assert (w1.log, rack.refusal("w1")) == ([*FENCED_AND_STARTED, "off"], "HeldOff")
+
+
+async def test_a_fault_that_resets_the_bmc_at_every_power_on_causes_no_loop(rack: Rack) -> None:
+    w1 = rack.machines["w1"]
+    rack.fail("w1", on=False)
+    await rack.wait(50)
+    w1.on = False
+    for w1.bmc in ("unreachable", "works"):
+        await rack.wait(60)
+    assert (w1.log, rack.refusal("w1")) == (["taint", "on"], "HeldOff")
+
+
+async def test_a_booting_host_is_not_cut_when_the_clock_is_set_forward(rack: Rack) -> None:
+    rack.fail("w1")
+    await rack.wait(50)
+    rack.coordinator.clock = lambda: rack.now + 3600
+    await rack.wait(100)
+    assert (rack.machines["w1"].log, rack.refusal("w1")) == (FENCED_AND_STARTED, "Booting")
+
+
+async def test_a_host_that_an_operator_switched_off_stays_off_when_the_clock_is_set_back(rack: Rack) -> None:
+    rack.fail("w1", on=False)
+    _record(power=PowerRecord(off_by="operator/a", off_at=rack.now - 3600))(rack)
+    await returned_hosts.check(rack.coordinator, "w1")
+    assert rack.host("w1").power.off_by
+
+
+async def test_a_host_that_vanished_while_paused_is_left_alone_after_the_pause(rack: Rack) -> None:
+    _record(paused_until=rack.now + 20)(rack)
+    rack.fail("w1", on=False)
+    await rack.wait(200)
+    rack.elect("cp2")
+    await rack.wait(200)
+    assert (rack.machines["w1"].log, rack.refusal("w1")) == ([], "Paused")
+    _record(paused_until=0.0)(rack)
+    await rack.wait(60)
+    assert rack.machines["w1"].log == ["taint", "on"]
+
+
+@pytest.mark.parametrize("change", [_record(paused_until=2e9), _record(leaving=True)])
+async def test_a_host_that_is_paused_or_reset_during_its_fence_stays_off(
+    rack: Rack, change: Callable[[Rack], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = fence.RemovePods.run
+    monkeypatch.setattr(fence.RemovePods, "run", lambda *arguments: (change(rack), run(*arguments))[1])
+    rack.fail("w1")
+    await rack.wait(200)
+    assert rack.machines["w1"].log == ["off", "taint"]
+
+
+async def test_the_taint_goes_from_a_rebooted_node_that_needs_a_pod_to_become_ready(rack: Rack) -> None:
+    rack.fail("w1")
+    await rack.wait(50)
+    rack.machines["w1"].ready = "False"
+    await rack.boot("w1")
+    assert rack.machines["w1"].log == [*FENCED_AND_STARTED, "untaint"]
+
+
+async def test_an_unexpected_answer_stops_no_loop(rack: Rack, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rack, "get", lambda *_: asyncio.sleep(0, {"spec": None, "status": {"conditions": [None]}}))
+    _record(power=PowerRecord(fence=Fence()))(rack)
+    rack.fail("w1")
+    await rack.wait(2)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(returned_hosts.run(rack.coordinator), 0.05)
 
 
 async def test_the_loop_wakes_for_a_missing_host(rack: Rack, monkeypatch: pytest.MonkeyPatch) -> None:
