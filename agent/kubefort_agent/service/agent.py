@@ -21,7 +21,7 @@ from kubefort.system import log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
 from kubefort_agent import runmodes
-from kubefort_agent.host import Host, boot, hold
+from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.host.routes import AddressWatch
 from kubefort_agent.reconcile.bgpwatch import BgpWatch
@@ -167,7 +167,7 @@ class Agent:
         for task in tasks:
             if task is not link:
                 task.cancel()
-        await self._source.announce_shutdown(boot.boot_id(self._root))
+        await self._source.announce_shutdown()
         link.cancel()
         await asyncio.wait(tasks, timeout=5.0)
         self._reconciler.health.close()

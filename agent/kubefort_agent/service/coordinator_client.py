@@ -66,12 +66,12 @@ class CoordinatorClient(CoordinatorSource):
         message = fleet_pb2.RenewIdentityRequest(csr=request)
         return (await self._call("a new client certificate", lambda stub: stub.RenewIdentity, message)).certificate
 
-    async def announce_shutdown(self, boot_id: str) -> None:
+    async def announce_shutdown(self) -> None:
         """Tell the coordinator if the host is powering off or rebooting. Gives up after `shutdown.ANNOUNCE_S`."""
         try:
             async with asyncio.timeout(shutdown.ANNOUNCE_S):
                 if self._stub() is not None and (kind := await shutdown.under_way()):
-                    message = fleet_pb2.AnnounceShutdownRequest(reboot=kind == "reboot", boot_id=boot_id)
+                    message = fleet_pb2.AnnounceShutdownRequest(reboot=kind == "reboot")
                     await self._call("an acknowledgement", lambda stub: stub.AnnounceShutdown, message)
         except (KubefortError, OSError) as error:
             _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")

@@ -342,7 +342,7 @@ class Fleet(FleetServiceServicer):
         self, request: wire.AnnounceShutdownRequest, context: Any
     ) -> wire.AnnounceShutdownResponse:
         host = CALLER.get().name
-        announcements.record(self._coordinator, host, "reboot" if request.reboot else "shutdown", request.boot_id)
+        announcements.record(self._coordinator, host, "reboot" if request.reboot else "shutdown")
         return wire.AnnounceShutdownResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:

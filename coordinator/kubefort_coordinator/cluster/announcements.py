@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from kubefort_coordinator.context import Coordinator
 
 
-def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboot"], boot_id: str) -> None:
+def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboot"]) -> None:
     """Store an announcement. Nothing acts on a host without a BMC, so its announcement is dropped."""
     host = coordinator.records.require_host(name)
     if host.bmc is None or host.power.announced == kind:
         return
-    power = replace(host.power, announced=kind, announced_at=coordinator.clock(), announced_boot_id=boot_id[:64])
+    power = replace(host.power, announced=kind, announced_at=coordinator.clock())
     coordinator.publisher.update_host(name, power=power)
 
 
@@ -26,8 +26,7 @@ async def record_own(coordinator: Coordinator, address: str) -> None:
     host = next((each for each in coordinator.records.control_plane_hosts() if each.address == address), None)
     with contextlib.suppress(KubefortError):
         if host is not None and host.bmc is not None and (kind := await shutdown.under_way()):
-            status = coordinator.sessions.session(host.name).status
-            record(coordinator, host.name, kind, status.boot_id if status else "")
+            record(coordinator, host.name, kind)
 
 
 def clear(coordinator: Coordinator, name: str) -> None:
@@ -37,5 +36,5 @@ def clear(coordinator: Coordinator, name: str) -> None:
     """
     power = coordinator.records.require_host(name).power
     if power.announced:
-        power = replace(power, announced="", announced_at=0.0, announced_boot_id="")
+        power = replace(power, announced="", announced_at=0.0)
         coordinator.publisher.update_host(name, power=power)

@@ -62,7 +62,7 @@ class PowerRecord(Document, frozen=True):
     Attributes:
         off_by: The operator who switched the host off or fenced it. Nothing unattended powers such a host on.
         off_at: When Kubefort last asked for the host to be off. Cleared, with `off_by`, when the host is on again.
-        announced: What the host said that it was about to do, at `announced_at`, in the boot `announced_boot_id`.
+        announced: What the host said that it was about to do, at `announced_at`.
         powered_on_at: When the host was last powered on unattended. `kfctl node power on` clears it.
         running_boots: The boot IDs of a few other hosts at that time. If all have ended, the cluster has been down.
         held_off: The host failed again after that, and stays off until an operator powers it on.
@@ -74,7 +74,6 @@ class PowerRecord(Document, frozen=True):
     off_at: float = 0.0
     announced: Literal["", "shutdown", "reboot"] = ""
     announced_at: float = 0.0
-    announced_boot_id: str = ""
     fence: Fence | None = None
     powered_on_at: float = 0.0
     running_boots: tuple[str, ...] = ()

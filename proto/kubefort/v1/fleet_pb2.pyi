@@ -664,20 +664,16 @@ class AnnounceShutdownRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REBOOT_FIELD_NUMBER: _builtins.int
-    BOOT_ID_FIELD_NUMBER: _builtins.int
     reboot: _builtins.bool
     """The host will start again by itself. Otherwise it powers off or halts."""
-    boot_id: _builtins.str
-    """The ID of the boot that ends."""
     def __init__(
         self,
         *,
         reboot: _builtins.bool = ...,
-        boot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "reboot", b"reboot"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reboot", b"reboot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,7 +54,7 @@ async def test_an_announcement_is_stored_until_the_agent_connects_again(running:
     world.coordinator.publisher.update_host("w-1", bmc=Bmc("ipmi://127.0.0.1:1", "admin", "password"))
     for name, reboot, expected in (("w-1", True, "reboot"), ("w-1", False, "shutdown"), ("w-2", False, "")):
         async with hosts[name].stub() as stub:
-            await stub.AnnounceShutdown(fleet_pb2.AnnounceShutdownRequest(reboot=reboot, boot_id="b"), timeout=LONG)
+            await stub.AnnounceShutdown(fleet_pb2.AnnounceShutdownRequest(reboot=reboot), timeout=LONG)
         await hosts[name].stop()
         assert records.require_host(name).power.announced == expected
         hosts[name].start()

@@ -27,7 +27,7 @@ async def stop(stub: Any, jobs: str, directory: Path, monkeypatch: pytest.Monkey
     (directory / "systemctl").write_text(f"#!/bin/sh\necho '{STOP}\n{jobs}'\n")
     (directory / "systemctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(directory))
-    await CoordinatorClient(lambda: stub, directory).announce_shutdown("boot")
+    await CoordinatorClient(lambda: stub, directory).announce_shutdown()
 
 
 @pytest.mark.parametrize(
