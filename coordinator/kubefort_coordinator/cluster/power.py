@@ -22,6 +22,8 @@ HINTS: dict[PowerFailure, str] = {
     "identity": "check the host's `bmc.address`; if no UUID is available, set `bmc.requireUUID: false`",
 }
 """What to do about each failure."""
+LOGIN_RETRY_S = 900.0
+"""Seconds before a refused login is repeated unattended. Many BMCs lock an account after a few."""
 
 
 async def read(coordinator: Coordinator, host: HostRecord) -> PowerReading:
@@ -33,6 +35,12 @@ def last_reading(coordinator: Coordinator, host: HostRecord) -> PowerReading | N
     """Return the newest reading of the host's current BMC since it was last switched, from memory."""
     bmc, reading = coordinator.power_readings.get(host.name, (None, None))
     return reading if bmc == host.bmc else None
+
+
+def refused_login(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
+    """Return the newest reading if the BMC refused these credentials less than LOGIN_RETRY_S ago."""
+    last = last_reading(coordinator, host)
+    return last if last and last.failure == "login" and 0 <= coordinator.clock() - last.time < LOGIN_RETRY_S else None
 
 
 async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerReading:

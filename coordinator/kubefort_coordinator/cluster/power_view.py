@@ -22,8 +22,6 @@ AT_ONCE = 8
 TICK_S, MISSING_S = 3.0, 5.0
 """A host is polled once it has been disconnected for MISSING_S, so that the restart of an agent costs nothing."""
 POLLED_HOSTS, POLL_S, POLL_S_PER_HOST = 40, 15.0, 2.0
-LOGIN_RETRY_S = 900.0
-"""Many BMCs lock an account after a few failed logins."""
 MAX_AGE_S = 120.0
 """An older reading is not shown."""
 REBOOT_S = 900.0
@@ -75,8 +73,7 @@ def due(coordinator: Coordinator) -> list[HostRecord]:
     interval = max(POLL_S, POLL_S_PER_HOST * len(polled))
 
     def is_due(host: HostRecord) -> bool:
-        last = _reading(coordinator, host, LOGIN_RETRY_S)
-        return not (last and last.failure == "login") and _since_disconnect(coordinator, host, interval) is None
+        return not power.refused_login(coordinator, host) and _since_disconnect(coordinator, host, interval) is None
 
     return _oldest_first(coordinator, [*filter(is_due, polled)])
 

@@ -34,6 +34,7 @@ class LostQuorum:
     directory: Path
     _due: float | None = None
     _powered: dict[str, float] = field(default_factory=dict)  # host → when; forgotten if its BMC loses power too
+    _next_login: dict[str, float] = field(default_factory=dict)
 
     def reset(self) -> None:
         """Note that etcd works."""
@@ -60,11 +61,14 @@ class LostQuorum:
         records = Records(replica.store)
         members, pki = _members(records), Pki(self.directory)
         others = [each for each in members if each.address != replica.config.address]
+        others = [each for each in others if self._next_login.get(each.name, 0.0) <= time.monotonic()]
         off = set()
         readings = await asyncio.gather(*(power.ask_without_leader(records, pki, each, "read") for each in others))
         for host, reading in zip(others, readings, strict=True):
             if reading.failure == "unreachable":
                 self._powered.pop(host.name, None)
+            elif reading.failure == "login":
+                self._next_login[host.name] = time.monotonic() + power.LOGIN_RETRY_S
             elif reading.host_state == "off":
                 off.add(host.name)
         return off if len(members) - len(off) < quorum(len(members)) else set()

@@ -141,7 +141,8 @@ async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = 
 
 
 async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
-    absence, reading = absence_of(coordinator, host.name), await power.read(coordinator, host)
+    absence = absence_of(coordinator, host.name)
+    reading = power.refused_login(coordinator, host) or await power.read(coordinator, host)
     if reading.failure not in ("", "unreachable"):  # as from a BMC that is still starting
         return reading
     before, absence.power = absence.power, reading

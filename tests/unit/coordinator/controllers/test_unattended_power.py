@@ -146,6 +146,9 @@ class Rack:
         machine, self.calls = self.machines[host.name], self.calls + 1
         if machine.bmc == "unreachable" or (machine.bmc == "cannot switch" and action != "read"):
             return PowerReading(failure="unreachable")
+        if machine.bmc == "refuses logins":
+            machine.log.append("login")
+            return PowerReading(failure="login")
         swapped = machine.bmc == "swapped"
         before = PowerReading("on" if machine.on else "off", "differs" if swapped else "matches", trusted=not swapped)
         if action != "read":
@@ -449,6 +452,16 @@ async def test_the_taint_goes_from_a_rebooted_node_that_needs_a_pod_to_become_re
     rack.machines["w1"].ready = "False"
     await rack.boot("w1")
     assert rack.machines["w1"].log == [*FENCED_AND_STARTED, "untaint"]
+
+
+async def test_a_refused_login_is_not_repeated_until_the_account_is_locked(rack: Rack) -> None:
+    rack.machines["w1"].bmc = "refuses logins"
+    rack.fail("w1")
+    await rack.wait(600)
+    assert rack.machines["w1"].log == ["login"]
+    rack.machines["w1"].bmc = "works"
+    await rack.wait(400)
+    assert rack.machines["w1"].log == ["login", *FENCED_AND_STARTED]
 
 
 async def test_an_unexpected_answer_stops_no_loop(rack: Rack, monkeypatch: pytest.MonkeyPatch) -> None:
