@@ -36,7 +36,7 @@ from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.api.transport.metering import CONNECTION
 from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.artifacts.downloads import RateLimiter, rate_limit
-from kubefort_coordinator.cluster import announcements, fleet_ca, self_upgrade, snapshots
+from kubefort_coordinator.cluster import announcements, fleet_ca, power, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.route_feed import Subscriber
@@ -229,7 +229,10 @@ class Fleet(FleetServiceServicer):
                 self._coordinator.sessions.session(host).drift_repairs += event.reason == reasons.DRIFT_REPAIRED
 
     def _accept_status(self, host: str, status: NodeStatus) -> None:
+        is_first = not self._coordinator.sessions.session(host).is_current
         self._coordinator.sessions.status(host, status)
+        if is_first:  # so that a host cannot cause a write with each report
+            power.record_uuid(self._coordinator, host)
         self._generations.record(host, status)
         self_upgrade.evaluate(self._coordinator, host, status)
 

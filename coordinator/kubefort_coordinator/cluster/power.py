@@ -82,11 +82,16 @@ async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, actio
         ca = pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
     except (KubefortError, OSError):
         return PowerReading(failure="login", message="the coordinator does not have its password or CA file")
-    return await call(Request(bmc, password, ca, _own_uuid(records, host), action))
-
-
-def _own_uuid(records: Records, host: HostRecord) -> str:
-    """Return the host's system UUID, or "" if another host reports it too."""
     forms = uuid_forms(host.facts.product_uuid)
-    others = (each for each in records.hosts() if each.name != host.name)
-    return "" if any(each.facts.product_uuid.lower() in forms for each in others) else host.facts.product_uuid
+    others = {each.facts.product_uuid.lower() for each in records.hosts() if each.name != host.name}
+    if forms and not forms & others:
+        return await call(Request(bmc, password, ca, host.facts.product_uuid, action))
+    return await call(Request(bmc, password, ca, "", action, tuple(others - forms)))
+
+
+def record_uuid(coordinator: Coordinator, name: str) -> None:
+    """Store the system UUID that a host with a BMC now reports: its disks may have moved to another machine."""
+    host, status = coordinator.records.require_host(name), coordinator.sessions.session(name).status
+    if host.bmc and status and (uuid := status.facts.product_uuid) not in ("", host.facts.product_uuid):
+        coordinator.publisher.update_host(name, facts=replace(host.facts, product_uuid=uuid))
+        coordinator.power_readings.pop(name, None)

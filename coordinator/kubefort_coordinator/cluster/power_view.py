@@ -131,7 +131,7 @@ def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Itera
             key = Reason.BMC_NOT_CHECKED, ""
         elif reading.failure:
             key = Reason.BMC_FAILED, reading.failure
-        elif reading.identity != "matches":
+        elif not reading.trusted:
             key = Reason.BMC_MISMATCH if reading.identity == "differs" else Reason.BMC_UNVERIFIED, ""
         else:
             continue

@@ -26,13 +26,17 @@ class PowerError(KubefortError):
 
 
 class Request(Document, frozen=True):
-    """What to ask a BMC. `ca` is PEM. `uuid` is the host's system UUID, or "" if that identifies no single host."""
+    """What to ask a BMC. `ca` is PEM. `uuid` is the host's system UUID, or "" if that identifies no single host.
+
+    In that case, `others` has the other hosts' UUIDs in lowercase.
+    """
 
     bmc: Bmc
     password: bytes
     ca: bytes = b""
     uuid: str = ""
     action: Action = "read"
+    others: tuple[str, ...] = ()
 
 
 async def call(request: Request, timeout_s: float = TIMEOUT_S) -> PowerReading:

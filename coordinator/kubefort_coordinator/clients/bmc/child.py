@@ -32,6 +32,8 @@ def judge(request: Request, uuid: str, state: PowerState) -> PowerReading:
     identity: Identity = "unknown"
     if not found:
         message = "it reports no usable system UUID"
+    elif not found.isdisjoint(request.others):
+        identity, message = "differs", f"it belongs to another host, which has the system UUID {uuid.lower()}"
     elif not expected:
         message = "the host reports no usable system UUID, or the same as another host"
     elif found & expected:

@@ -22,11 +22,18 @@ from requests.adapters import HTTPAdapter
 from sushy.auth import BasicAuth
 from sushy.connector import Connector
 from sushy.exceptions import AccessError, HTTPError
+from sushy.resources.system.system import System
 
 from kubefort_coordinator.clients.bmc.call import PowerError, Request
 
 MAX_ANSWER_BYTES = 1 << 20
 _CONNECT_TIMEOUT_S, _READ_TIMEOUT_S = 5, 20
+
+
+class _System(System):  # type: ignore[misc]
+    """Leaves out what is not about power: sushy rejects the whole answer for a date such as 0000-00-00."""
+
+    boot = boot_progress = maintenance_window = memory_summary = status = _settings = None
 
 
 class RedfishMachine:
@@ -43,7 +50,7 @@ class RedfishMachine:
         with _typed_errors():
             login = BasicAuth(request.bmc.username.encode(), request.password)
             service = sushy.Sushy(url, auth=login, connector=self._connector)
-            self._system = service.get_system(address.system or _only_system(service))
+            self._system = _System(self._connector, address.system or _only_system(service), root=service)
         if self._system.power_state is None:
             raise PowerError("bad-answer", "it reports no power state")
         self.uuid = str(self._system.uuid or "")
@@ -128,6 +135,8 @@ class _OnlyThisBmc(HTTPAdapter):
             return PowerError("certificate", f"its certificate is not trusted: {cause.verify_message}{self._shown()}")
         if isinstance(cause, urllib3.exceptions.SSLError):  # urllib3's own check
             return PowerError("certificate", f"its certificate does not match certificateSHA256{self._shown()}")
+        if isinstance(cause, ssl.SSLError) and cause.errno == ssl.SSL_ERROR_SSL:
+            return PowerError("bad-answer", f"TLS failed ({cause.reason}), expected TLS 1.2 or later with ECDHE or DHE")
         if isinstance(cause, OSError):
             return PowerError("unreachable", f"it does not answer: {describe(cause)}")
         return PowerError("bad-answer", f"its answer is not valid HTTP ({type(cause).__name__})")

@@ -351,7 +351,10 @@ def skips_queue(own: OperationRecord, ahead: OperationRecord) -> bool:
 
 
 def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, ...]:
-    return tuple(
+    host = coordinator.records.host(arguments.host)
+    loses_bmc = arguments.successor and host and host.bmc
+    lost = (f"{arguments.successor} gets no BMC: set it with `kfctl apply` after the join",) if loses_bmc else ()
+    return lost + tuple(
         f"the reset aborts {each.state.id} ({each.state.title}); to finish that, run its command again afterwards"
         for each in coordinator.records.operations()
         if each.state.status == "running" and preempts(arguments, each)

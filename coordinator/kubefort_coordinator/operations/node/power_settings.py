@@ -12,7 +12,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model.operation import PowerSettingsArguments
 from msgspec.structs import replace
 
-from kubefort_coordinator.cluster import stored_files
+from kubefort_coordinator.cluster import power, stored_files
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
@@ -35,6 +35,7 @@ class RecordPowerSettings(Phase):
         with coordinator.publisher.transaction():
             for name, bmc in self.arguments.bmcs.items():
                 coordinator.publisher.update_host(name, bmc=bmc)
+                power.record_uuid(coordinator, name)
             if fencing := self.arguments.fencing:
                 cluster = coordinator.records.require_cluster().cluster
                 coordinator.publisher.update_cluster(cluster=replace(cluster, fencing=fencing))
@@ -44,12 +45,12 @@ class RecordPowerSettings(Phase):
 
 def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput if a setting is invalid or two hosts would share a BMC, and Refused for an unknown host."""
-    from kubefort.config import power
+    from kubefort.config.power import bmc_errors, fencing_errors
 
     coordinator.records.require_bootstrapped_cluster()
     kept = {host.name: host.bmc for host in coordinator.records.hosts() if host.name not in arguments.bmcs}
     changed = {coordinator.records.require_host(name).name: bmc for name, bmc in arguments.bmcs.items()}
-    found = [*power.bmc_errors(kept | changed), *(power.fencing_errors(arguments.fencing) if arguments.fencing else ())]
+    found = [*bmc_errors(kept | changed), *(fencing_errors(arguments.fencing) if arguments.fencing else ())]
     if found:
         raise InvalidInput("; ".join(map(": ".join, found)), "fix cluster.yaml and re-run the command")
 

@@ -186,6 +186,23 @@ async def test_a_bad_answer_is_not_quoted(servers: tuple[Scripted, Scripted], an
 
 
 @pytest.mark.slow
+async def test_invalid_fields_that_are_not_about_power_are_ignored(servers: tuple[Scripted, Scripted]) -> None:
+    server, _ = servers
+    server.system["BootProgress"] = {"LastStateTime": "0000-00-00T00:00:00+00:00"}
+    server.system["MemorySummary"] = {"TotalSystemMemoryGiB": "N/A", "Status": None}
+    assert ((await call(server.request("off"))).host_state, server.asked[-1]) == ("on", "/reset")
+
+
+@pytest.mark.slow
+async def test_outdated_tls_is_not_taken_for_silence(servers: tuple[Scripted, Scripted]) -> None:
+    server, _ = servers
+    assert isinstance(server.socket, ssl.SSLSocket)
+    server.socket.context.maximum_version = ssl.TLSVersion.TLSv1_2
+    server.socket.context.set_ciphers("AES128-SHA")
+    assert (await call(server.request())).failure == "bad-answer"
+
+
+@pytest.mark.slow
 async def test_one_of_several_systems_must_be_named(servers: tuple[Scripted, Scripted]) -> None:
     server, _ = servers
     server.answers["/redfish/v1/Systems"] = {"Members": [{"@odata.id": each} for each in (f"{SYSTEM}0", SYSTEM)]}

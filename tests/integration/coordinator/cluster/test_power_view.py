@@ -122,13 +122,22 @@ async def test_doctor_checks_each_bmc(running: Running, tmp_path: Path) -> None:
             set_bmc(running, name, bmc.address, bmc.username, bmc.password)
         running.world.coordinator.publisher.update_host("cp-3", bmc=NOWHERE)
         _, problems = await shown(running, doctor=True)
-    assert {reason: each.hosts for reason, each in problems.items() if reason.startswith("BMC")} == {
-        Reason.BMC_MISMATCH: ("w-2",),
-        Reason.BMC_UNVERIFIED: ("cp-2",),
-        Reason.BMC_FAILED: ("cp-3",),
-        Reason.BMC_MISSING: ("cp-1",),
+    assert {reason: {*each.hosts} for reason, each in problems.items() if reason.startswith("BMC")} == {
+        Reason.BMC_MISMATCH: {"w-2", "cp-2"},
+        Reason.BMC_FAILED: {"cp-3"},
+        Reason.BMC_MISSING: {"cp-1"},
     }
     assert Reason.COORDINATOR_NOT_POWERED in problems
+
+
+async def test_doctor_accepts_a_missing_uuid_that_is_not_required(running: Running) -> None:
+    await cluster(running)
+    coordinator = running.world.coordinator
+    for name, required in (("w-1", True), ("w-2", False)):
+        coordinator.publisher.update_host(name, bmc=(bmc := replace(NOWHERE, require_uuid=required)))
+        coordinator.power_readings[name] = bmc, PowerReading("on", time=coordinator.clock(), trusted=not required)
+    problems = await power_view.BmcCheck(coordinator).problems({"w-1", "w-2"})
+    assert [(each.reason, each.hosts) for each in problems] == [(Reason.BMC_UNVERIFIED, ("w-1",))]
 
 
 async def test_doctor_reports_the_bmcs_that_it_had_no_time_for(

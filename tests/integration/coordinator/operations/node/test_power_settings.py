@@ -25,6 +25,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.clients.bmc.call import PowerError
 from kubefort_coordinator.cluster import power
 from kubefort_coordinator.operations.apply import view
+from kubefort_coordinator.operations.lifecycle import reset
 from msgspec.structs import replace
 
 from tests.lab.bmc import Emulator
@@ -110,6 +111,46 @@ async def test_a_uuid_that_two_hosts_share_switches_nothing_off(running: Running
 
 
 @pytest.mark.slow
+async def test_a_host_without_a_uuid_cannot_switch_another_host(running: Running, bmc: Emulator) -> None:
+    await bootstrap(running)
+    swapped = entry("cp-2", bmc.address)
+    swapped["bmc"]["requireUUID"] = False
+    await apply(running, swapped)
+    coordinator = running.world.coordinator
+    with pytest.raises(PowerError) as refusal:
+        await power.switch(coordinator, coordinator.records.require_host("cp-2"), on=False)
+    assert (refusal.value.failure, bmc.requests()) == ("identity", [])
+
+
+@pytest.mark.parametrize("bmc_first", [True, pytest.param(False, marks=pytest.mark.slow)])
+async def test_the_machine_that_a_host_has_left_is_not_switched(
+    running: Running, bmc: Emulator, bmc_first: bool
+) -> None:
+    await bootstrap(running)
+    coordinator, moved = running.world.coordinator, running.world.host_named("w-1")
+    if bmc_first:
+        await apply(running, entry("w-1", bmc.address))
+    await moved.stop()
+    moved.product_uuid = "9b2f6c1e-77aa-4d03-a1c5-0e84d2b6f319"
+    moved.start()
+    session = coordinator.sessions.session("w-1")
+    await running.world.until(lambda: bool(session.status and session.status.facts.product_uuid != UUID))
+    await apply(running, entry("w-1", bmc.address))
+    with pytest.raises(PowerError) as refusal:
+        await power.switch(coordinator, coordinator.records.require_host("w-1"), on=False)
+    assert (refusal.value.failure, bmc.requests()) == ("identity", [])
+
+
+@pytest.mark.slow
+async def test_a_new_bmc_does_not_prune_the_files_of_later_steps(running: Running, bmc: Emulator) -> None:
+    await bootstrap(running)
+    (running.world.directory / "token").write_text("for the registry")
+    registries = {"registry.example": {"username": "me", "passwordFile": "token"}}
+    assert len((await apply(running, entry("w-1", bmc.address), registries=registries)).operations) == 2
+    assert len(running.world.coordinator.pki.stored_files()) == 2
+
+
+@pytest.mark.slow
 async def test_a_bmc_from_init_survives_a_restore_but_not_its_host(running: Running, bmc: Emulator) -> None:
     source = running.world.coordinator.pki.store_file(bmc.password_file.read_bytes())
     await bootstrap(running, (*ENTRIES[:3], replace(ENTRIES[3], bmc=Bmc(bmc.address, bmc.username, source))))
@@ -119,6 +160,7 @@ async def test_a_bmc_from_init_survives_a_restore_but_not_its_host(running: Runn
 
     await confirm(running)
     await running.world.host_named("w-1").stop()
+    assert len(reset.warnings(ResetArguments("w-1", successor="w-2"), running.world.coordinator)) == 1
     assert (await running.end((await running.start("reset", ResetArguments("w-1", force=True))).id)).error == ""
     await running.join("w-1", "worker")
     assert (await failure(running), running.world.coordinator.pki.stored_files()) == ("no-bmc", set())
