@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from typing import Literal, NamedTuple
 
@@ -94,6 +95,11 @@ def parse_address(address: str) -> BmcAddress | None:
         return None
     protocol, host, port, system = found.groups("")
     parts = BmcAddress(protocol, host.strip("[]"), int(port or (443 if protocol == "redfish" else 623)), system)
+    try:
+        if re.fullmatch(r"[0-9.]+|\[.*", host):  # the resolver would read 010.0.0.1 as 8.0.0.1
+            ipaddress.ip_address(parts.host)
+    except ValueError:
+        return None
     return parts if 0 < parts.port < 65536 and not (system and protocol == "ipmi") else None
 
 

@@ -31,6 +31,8 @@ def errors(*bmcs: Bmc, fencing: Fencing | None = None) -> list[str]:
         (Bmc("https://10.0.0.1", "a", "p"), ".address"),
         (Bmc("redfish://a:hunter2@10.0.0.1", "a", "p"), ".address"),
         (Bmc("redfish://10.0.0.1/redfish/v1/Systems/..", "a", "p"), ".address"),
+        (Bmc("ipmi://010.0.0.1", "a", "p"), ".address"),
+        (Bmc("redfish://[:::]", "a", "p"), ".address"),
         (Bmc("ipmi://10.0.0.1:65536", "a", "p"), ".address"),
         (Bmc("ipmi://10.0.0.1/redfish/v1/Systems/1", "a", "p"), ".address"),
         (Bmc("ipmi://10.0.0.1", "a" * 17, "p"), ".username"),
