@@ -51,17 +51,17 @@ def choose(coordinator: Coordinator, host: HostRecord) -> list[HostRecord]:
     """Return up to WITNESSES connected hosts, from different racks if possible, and first from the host's own.
 
     The choice is stable, so that asking again does not bypass the one witness that sees the host. Only a host that has
-    left a probe unanswered, such as one with an older agent, makes way for others.
+    left a probe unanswered, such as one with an older agent, is replaced.
     """
     settings, sessions = coordinator.records.require_cluster().cluster.bgp, coordinator.sessions
 
     def rack(of: HostRecord) -> tuple[str, ...]:
         return of.labels.get(_ZONE, ""), *(peer.address for peer in bgp.peers_of(settings, of))
 
-    own, mute = rack(host), coordinator.probes.unanswered
+    own, unanswered = rack(host), coordinator.probes.unanswered
     now = time.monotonic()
     candidates = [
-        (now - mute.get(each.name, now) >= TIMEOUT_S, rack(each), each)
+        (now - unanswered.get(each.name, now) >= TIMEOUT_S, rack(each), each)
         for each in coordinator.hosts.members()
         if each.name != host.name and not each.contested and sessions.session(each.name).connections
     ]

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.agents.absence import Absence
 from kubefort_coordinator.cluster.power_guards import FENCE, POWER
 from kubefort_coordinator.cluster.unattended import evidence
-from kubefort_coordinator.cluster.unattended.decision import PATIENCE_S, SETTLE_S, Action, Evidence, decide
+from kubefort_coordinator.cluster.unattended.decision import FENCE_WAIT_S, SETTLE_S, Action, Evidence, decide
 from kubefort_coordinator.cluster.unattended.evidence import Census, Checks
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
@@ -144,7 +144,7 @@ class Controller:
             refusal = decision if isinstance(decision, Refusal) else self._act(host, decision, found, hosts)
             if refusal is not None:
                 self._refuse(name, refusal)
-                if refusal.reason not in ("NoEvidence", "JustElected") or found.missing_s > PATIENCE_S:
+                if refusal.reason not in ("NoEvidence", "JustElected") or found.missing_s > FENCE_WAIT_S:
                     watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
         except KubefortError as error:
             watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
@@ -228,7 +228,7 @@ class Controller:
         """Keep the refusal for the views. Record each reason once, but none that an ordinary restart or fence has."""
         coordinator, absence = self._coordinator, evidence.absence_of(self._coordinator, name)
         coordinator.fence_refusals[name] = refusal
-        quiet_s = PATIENCE_S if refusal.reason in ("NoEvidence", "JustElected") else SETTLE_S
+        quiet_s = FENCE_WAIT_S if refusal.reason in ("NoEvidence", "JustElected") else SETTLE_S
         if refusal.reason not in absence.reported and coordinator.monotonic() - absence.since >= quiet_s:
             expected = refusal.reason in ("SwitchedOff", "Paused", "InOperation", "Rebooting", "Booting")
             message = f"{name} is missing and is left as it is ({refusal.reason}): {refusal.message}"

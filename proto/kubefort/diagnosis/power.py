@@ -40,7 +40,7 @@ def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, str
 
 
 def evidence(power: HostPower, now: float) -> list[str]:
-    """Return what the BMC, the host and the coordinator's record say about the host's power."""
+    """Return what the BMC, the host and the coordinator state say about the host's power."""
     record, reading, found = power.record, power.reading, []
     if reading.host_state != "unknown":
         found.append(f"its BMC reported power {reading.host_state} {duration(now - reading.time)} ago")

@@ -23,7 +23,7 @@ def is_own(taint: Object) -> bool:
 
 
 def taint_of(node: Object) -> Object | None:
-    """Return the node's out-of-service taint, whoever set it."""
+    """Return the node's out-of-service taint, also if Kubefort did not set it."""
     return next((each for each in _taints(node) if (each["key"], each["effect"]) == (KEY, "NoExecute")), None)
 
 

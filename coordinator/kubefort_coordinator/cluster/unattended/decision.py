@@ -19,7 +19,7 @@ LEASE_STILL_S = 25.0
 """A kubelet renews its lease every 10 seconds."""
 SETTLE_S = 30.0
 """Seconds for all agents to find a new leader, for a common failure to show on all hosts, and for a BMC to switch."""
-PATIENCE_S = 90.0
+FENCE_WAIT_S = 90.0
 """Seconds for which a host stays off in the hope of a fence, which moves its pods sooner than a boot returns them."""
 
 
@@ -73,8 +73,8 @@ def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
     refusal = _booting(evidence) or _about_cluster(evidence) or _not_gone(evidence) or _about_bmc(evidence)
     if refusal is None:
         return "fence-and-hold" if evidence.spent else "fence"
-    patience = SETTLE_S if refusal.reason in ("TooManyMissing", "QuorumAtRisk") else PATIENCE_S
-    stays_off = evidence.is_off and evidence.missing_s >= patience
+    wait_s = SETTLE_S if refusal.reason in ("TooManyMissing", "QuorumAtRisk") else FENCE_WAIT_S
+    stays_off = evidence.is_off and evidence.missing_s >= wait_s
     if switch_off or not stays_off or refusal.reason in ("Booting", "SignsOfLife"):
         return refusal
     return "hold" if evidence.spent else refusal if evidence.pods_remain else "power-on"
