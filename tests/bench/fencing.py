@@ -112,7 +112,8 @@ class Bench:
                 self.lab.heal()
             power.wait_until_whole(self.operator)
             self._tainted = power.tainted(self.operator)
-        assert bmc.requests(begin) == (["on"] if fault == "power cut" else ["off", "on"]), bmc.requests(begin)
+        asked = power.requests(self.operator, begin)
+        assert asked == {host.name: ["on"] if fault == "power cut" else ["off", "on"]}, asked
         self.operator.kfctl("node", "power", "on", host.name)  # otherwise its next failure would leave it off
 
     def recovery(self) -> None:

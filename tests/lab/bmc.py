@@ -77,11 +77,8 @@ class Emulator:
 
     def requests(self, since: float = 0.0) -> list[str]:
         """Return the requests to switch after the Unix time `since`, also ignored ones: "on", "off" or another word."""
-        return [what for at, what in self.timed_requests() if at > since]
-
-    def timed_requests(self) -> list[tuple[float, str]]:
         lines = (self.directory / "requests").read_text().splitlines()
-        return [(float(at), what) for at, what in map(str.split, lines)]
+        return [what for at, what in map(str.split, lines) if float(at) > since]
 
     def start(self, uuid: str, prefix: Sequence[str] = ()) -> None:
         """Start or restart the emulator with this system UUID, and wait until it answers. `prefix` wraps the command.

@@ -11,7 +11,7 @@ from tests.lab import Host, Lab, until
 from tests.support.cluster import checks, power
 from tests.support.cluster.errors import fails
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.power import Witness
+from tests.support.cluster.power import Witness, requests
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -42,11 +42,6 @@ def _whole(operator: Operator, witness: Witness) -> Iterator[None]:
 def leader(operator: Operator) -> Host:
     (host,) = (each for each in operator.control_planes if each.run("ss", "-Hltn", "sport = :7444").strip())
     return host
-
-
-def requests(operator: Operator, since: float) -> dict[str, list[str]]:
-    """Return what each BMC has been asked to do, if anything."""
-    return {host.name: found for host in operator.hosts if (found := operator.lab.bmc(host).requests(since))}
 
 
 def absence(shell: Host, host: Host) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import socketserver
 import threading
@@ -70,6 +71,12 @@ def boot_id(host: Host) -> str:
         return host.read("/run/lab-boot-id")
     except LabError:
         return ""
+
+
+def requests(operator: Operator, since: float) -> dict[str, list[str]]:
+    """Return what each BMC has been asked, if anything. A request is repeated until the BMC obeys, and counts once."""
+    found = {host.name: operator.lab.bmc(host).requests(since) for host in operator.hosts}
+    return {name: [what for what, _ in itertools.groupby(asked)] for name, asked in found.items() if asked}
 
 
 def nodes(shell: Host) -> dict[str, Any]:

@@ -127,11 +127,16 @@ class PowerOn(PowerPhase):
         if absence := coordinator.absences.get(self.host):  # unlike `on_at`, this holds if the clock is set forward
             absence.powered_at = coordinator.monotonic()
         before = await power.switch(coordinator, host, on=True)
-        if before.state != "on" and (await power.read(coordinator, host)).state != "on":
-            return Wait(f"the BMC of {self.host} to report that it is on", POLL_INTERVAL_S)
+        if before.state != "on":
+            save(coordinator, self.host, on_at=coordinator.clock())
+            if (await power.read(coordinator, host)).state != "on":
+                return Wait(f"the BMC of {self.host} to report that it is on", POLL_INTERVAL_S)
         record = coordinator.records.require_host(self.host).power
         kept = record if self.unattended else PowerRecord(fence=record.fence, switched_by=record.switched_by)
-        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0, on_at=coordinator.clock()))
+        # A host that was running does not boot, so a failure right afterwards must not count as a slow boot.
+        runs = coordinator.sessions.session(self.host).connections and not record.off_at
+        on_at = record.on_at if runs else coordinator.clock()
+        coordinator.publisher.update_host(self.host, power=replace(kept, off_at=0.0, on_at=on_at))
         by = self.operation(coordinator).state.requested_by
         coordinator.events.record(self.host, "PoweredOn", f"{self.host} is on, as requested by {by}")
         return DONE

@@ -169,6 +169,10 @@ async def test_off_and_on_need_no_api_and_a_second_run_changes_nothing(rack: Rac
     power.save(rack.coordinator, "w-1", held_off=True, powered_on_at=1.0)
     assert [await rack.power("on"), await rack.power("on"), bmc.requests()] == ["succeeded", "unchanged", ["off", "on"]]
     assert replace(rack.record(), switched_by="", on_at=0.0) == PowerRecord()
+    booted = rack.record().on_at
+    power.save(rack.coordinator, "w-1", powered_on_at=1.0)
+    assert (await rack.power("on"), rack.record().powered_on_at) == ("succeeded", 0.0)
+    assert rack.record().on_at == booted > 0  # it was running, so it does not count as booting
 
 
 @pytest.mark.slow
