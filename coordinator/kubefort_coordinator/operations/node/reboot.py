@@ -235,17 +235,21 @@ class RebootNodes(BatchPhase):
         if state.request is not None and await _endangers_quorum(coordinator, name):
             _save(coordinator, name, replace(state, request=None))
             return f"etcd to tolerate a reboot of {name}"
+        cycle_s = self.arguments.timeout_s + POWER_CYCLE_S  # see controllers.power
         if status is None:
             fencing = coordinator.records.require_cluster().cluster.fencing
             is_cycled = fencing.enabled and coordinator.records.require_host(name).bmc is not None
-            extra_s = self.arguments.timeout_s + POWER_CYCLE_S if is_cycled else 0.0  # see controllers.power
-            return self._limited(coordinator, name, f"{name} to reboot and return", extra_s)
+            return self._limited(coordinator, name, f"{name} to reboot and return", cycle_s if is_cycled else 0.0)
         if state.request is None:
             request = RebootSpec(coordinator.publisher.generation(name), "reboot", state.boot_id)
             return await self._request(coordinator, name, replace(state, request=request))
         if failed := status.pending_with(reasons.REBOOT_FAILED):
             raise _Stuck(f"cannot reboot {name}: {failed[0].message}", f"on {name}, see `journalctl -u systemd-logind`")
-        return self._limited(coordinator, name, host_health.not_converged(coordinator, name) or f"{name} to reboot")
+        # After a power cycle, the agent connects before its first report replaces the status of the old boot.
+        since_on_s = coordinator.clock() - coordinator.records.require_host(name).power.on_at
+        was_cycled = since_on_s < coordinator.timers.elapsed("reboot", name)
+        wait = host_health.not_converged(coordinator, name) or f"{name} to reboot"
+        return self._limited(coordinator, name, wait, cycle_s if was_cycled else 0.0)
 
     async def _finish(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
         try:
