@@ -16,6 +16,7 @@ from kubefort_coordinator.state.records import HostRecord, Records
 HINTS: dict[PowerFailure, str] = {
     "no-bmc": "set the host's `bmc` in cluster.yaml, and run `kfctl apply`",
     "unreachable": "check the host's `bmc.address`, and that every coordinator can reach it",
+    "timeout": "check the load of the coordinator's host and of the BMC, and try again",
     "login": "check the host's `bmc.username` and `bmc.passwordFile`, and that the user may switch the power",
     "certificate": "set the host's `bmc.caFile` or `bmc.certificateSHA256`, and run `kfctl apply`",
     "bad-answer": "check the host's `bmc.address`, and the log of the BMC",

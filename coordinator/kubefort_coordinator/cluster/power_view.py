@@ -30,8 +30,10 @@ CHECK_S, CHECK_REUSE_S = 15.0, 10.0
 
 
 def _reading(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
+    """Return a recent reading. A refused login counts for longer, so that no view gets the account locked."""
     reading = power.last_reading(coordinator, host)
-    return reading if reading is not None and 0 <= coordinator.clock() - reading.time <= max_age_s else None
+    is_recent = reading is not None and 0 <= coordinator.clock() - reading.time <= max_age_s
+    return reading if is_recent else power.refused_login(coordinator, host)
 
 
 def _since_disconnect(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
@@ -141,10 +143,11 @@ def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Itera
         what, command = _WORDS[reason]
         why = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
         what = f"{format_names(names)}: {what}" if len(names) > 1 else what
-        is_error = reason in (Reason.BMC_FAILED, Reason.BMC_MISMATCH)
-        yield Problem(
-            reason, what, why, command or power.HINTS[failure], names, "error" if is_error else "warning", failure
-        )
+        command = command or power.HINTS[failure]
+        if failure == "login":
+            command += f"\nkfctl node power status {names[0]}    # logs in again now"
+        is_error = reason in (Reason.BMC_FAILED, Reason.BMC_MISMATCH) and failure != "timeout"
+        yield Problem(reason, what, why, command, names, "error" if is_error else "warning", failure)
 
 
 _WORDS = {

@@ -14,7 +14,7 @@ PowerState = Literal["on", "off", "unknown"]
 """A host that is still powering off is "on"."""
 Identity = Literal["matches", "differs", "unknown"]
 """Whether the system UUID that a BMC reports is the host's."""
-PowerFailure = Literal["", "no-bmc", "unreachable", "login", "certificate", "bad-answer", "identity"]
+PowerFailure = Literal["", "no-bmc", "unreachable", "timeout", "login", "certificate", "bad-answer", "identity"]
 """Why a BMC was not read or a host was not switched. Only an attempt to switch fails with "identity"."""
 
 _ADDRESS = re.compile(

@@ -139,6 +139,24 @@ def test_hung_reboot_gets_one_power_cycle(operator: Operator, witness: Witness) 
     assert not operator.get("node", host.name)["spec"].get("unschedulable")
 
 
+def test_hosts_that_shut_down_or_reboot_themselves_are_left_alone(operator: Operator, witness: Witness) -> None:
+    first, begin = leader(operator), time.time()
+    shell = next(each for each in operator.control_planes if each != first)
+    idle = next(each for each in operator.workers if each.name != witness.last.node)
+    stops_last = "Before=kubefort-agent.service kubelet.service containerd.service"
+    slow = ("ExecStop=/bin/sleep 100", "TimeoutStopSec=infinity", stops_last)  # longer than a fence takes
+    idle.run("systemd-run", "--remain-after-exit", *(f"--property={each}" for each in slow), "true")
+    idle.run("systemctl", "reboot", "--no-block", check=False)
+    operator.retry("the reboot is known", lambda: absence(shell, idle) == "Rebooting", 60)
+    first.run("systemctl", "poweroff", "--no-block", check=False)
+    expected = {first.name: "SwitchedOff", idle.name: "Rebooting"}
+    operator.retry("the next leader knows both reasons", lambda: power.refusals(shell) == expected, 90)
+    operator.retry("the worker is back", lambda: power.refusals(shell) == {first.name: "SwitchedOff"}, 240)
+    assert (first.powered, power.tainted(operator), requests(operator, begin)) == (False, set(), {})
+    shell.run("kfctl", "node", "power", "on", first.name)
+    power.wait_until_whole(operator)
+
+
 def lose_power(operator: Operator, stay_off: list[Host]) -> None:
     operator.lab.cut_power()
     begin = time.time()

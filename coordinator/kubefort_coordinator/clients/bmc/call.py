@@ -12,13 +12,13 @@ from kubefort.model.power import Bmc, PowerFailure, PowerReading
 from kubefort.system import process
 
 TIMEOUT_S = 45.0
-"""The limit of a whole call. A BMC that does not answer at all fails sooner."""
+"""The limit of a whole call. A BMC that does not answer at all fails sooner, so the cause may be a busy coordinator."""
 
 Action = Literal["read", "on", "off"]
 
 
 class PowerError(KubefortError):
-    """A BMC was not read, or a host was not switched. After "unreachable" or "bad-answer", it may still switch."""
+    """A BMC was not read, or a host was not switched. If the answer was lost or not valid, it may still switch."""
 
     def __init__(self, failure: PowerFailure, message: str, hint: str = "") -> None:
         super().__init__(message, hint)
@@ -47,7 +47,7 @@ async def call(request: Request, timeout_s: float = TIMEOUT_S) -> PowerReading:
         return document.decode(done.stdout, PowerReading, "answer")
     except process.CommandFailed as error:  # its output is left out, because a library may quote a credential
         if error.code is None:
-            return PowerReading(failure="unreachable", message=f"no complete answer in {timeout_s:.0f} s")
+            return PowerReading(failure="timeout", message=f"no complete answer in {timeout_s:.0f} s")
         return PowerReading(failure="bad-answer", message=f"the BMC client ended with exit code {error.code}")
     except InvalidInput:
         return PowerReading(failure="bad-answer", message="the BMC client printed no result")

@@ -33,7 +33,7 @@ async def _require_off(coordinator: Coordinator, name: str, confirmed_at: float)
     """Raise Refused unless the host is off now, or Unavailable if its BMC is silent. See not_off for `confirmed_at`."""
     host = coordinator.records.require_host(name)
     why, reading = await power_guards.not_off(coordinator, host, confirmed_at), last_reading(coordinator, host)
-    if why and not confirmed_at and reading and reading.failure in ("unreachable", "bad-answer"):
+    if why and not confirmed_at and reading and reading.failure in ("unreachable", "timeout", "bad-answer"):
         raise Unavailable(f"the BMC to confirm again that {name} is off ({reading.message})")
     if confirmed_at and coordinator.clock() - confirmed_at > CONFIRMATION_VALID_S:
         why = why or f"--confirm-off was given more than {CONFIRMATION_VALID_S / 60:.0f} minutes ago"

@@ -64,7 +64,7 @@ async def test_a_stopped_bmc_is_unreachable(bmc: Emulator, tmp_path: Path) -> No
 async def test_a_call_ends_at_its_time_limit(redfish: Emulator) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         settings = Bmc(f"redfish://127.0.0.1:{silent.getsockname()[1]}", "admin", "")
-        assert (await call(replace(request(redfish), bmc=settings), 0.2)).failure == "unreachable"
+        assert (await call(replace(request(redfish), bmc=settings), 0.2)).failure == "timeout"
 
 
 class Scripted(http.server.ThreadingHTTPServer):

@@ -140,6 +140,18 @@ async def test_doctor_accepts_a_missing_uuid_that_is_not_required(running: Runni
     assert [(each.reason, each.hosts) for each in problems] == [(Reason.BMC_UNVERIFIED, ("w-1",))]
 
 
+async def test_doctor_repeats_no_refused_login_and_only_warns_of_a_timeout(running: Running) -> None:
+    await cluster(running)
+    coordinator = running.world.coordinator
+    refused = PowerReading(failure="login", time=coordinator.clock() - 600)
+    for name, reading in (("w-1", refused), ("w-2", PowerReading(failure="timeout", time=coordinator.clock()))):
+        coordinator.publisher.update_host(name, bmc=NOWHERE)
+        coordinator.power_readings[name] = NOWHERE, reading
+    problems = await power_view.BmcCheck(coordinator).problems({"w-1", "w-2"})
+    assert {each.hosts: each.severity for each in problems} == {("w-1",): "error", ("w-2",): "warning"}
+    assert coordinator.power_readings["w-1"][1] is refused
+
+
 async def test_doctor_reports_the_bmcs_that_it_had_no_time_for(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
