@@ -137,13 +137,13 @@ mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects on
 fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED; the last line of its output is JSON
 	@$(PYTHON) -m tests.fuzz.campaign --inputs=$(or $(INPUTS),1000000) $(if $(SEED),--seed=$(SEED))
 
-.PHONY: conformance
-conformance: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
+.PHONY: parity
+parity: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
 	$(NEEDS_ROOT)
-	$(BIN)/pytest -q --timeout 2400 tests/conformance
+	$(BIN)/pytest -q --timeout 2400 tests/parity
 
 .PHONY: e2e
-e2e: deb conformance ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)
+e2e: deb parity ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)
 	$(NEEDS_ROOT)
 	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow and not vm" -x
 

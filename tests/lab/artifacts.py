@@ -28,7 +28,7 @@ PREVIOUS_MINOR = "v1.33.4"
 OLDEST = "v1.20.3"
 """The oldest minor version that Kubefort supports. It runs on bookworm hosts."""
 OFFICIAL_ONLY = ("v1.35.6", "v1.36.2")
-"""Versions that are not packaged, and that the conformance tests add if the official downloads are reachable."""
+"""Versions that are not packaged, and that the kubeadm parity tests add if the official downloads are reachable."""
 
 KUBERNETES = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"),

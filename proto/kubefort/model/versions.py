@@ -2,7 +2,7 @@
 
 Each row of ROWS applies from its version until a later row overrides it. A minor version newer than NEWEST is accepted
 (`Rules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.20 to 1.25 and 1.29 to 1.36
-(tests/conformance), and the cited Kubernetes pull requests for the other versions.
+(tests/parity), and the cited Kubernetes pull requests for the other versions.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from kubefort_coordinator.operations import registry
 from kubefort_coordinator.state.records import ClusterRecord
 
 from tests.lab.artifacts import CURRENT
-from tests.support.conformance.api_server import ApiServer
+from tests.support.parity.api_server import ApiServer
 
 Object = dict[str, Any]
 DATA = Path(__file__).parents[2] / "data/addons"

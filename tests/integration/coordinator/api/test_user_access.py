@@ -31,11 +31,11 @@ from kubefort_agent.components import Component, Context, component
 from kubefort_agent.host.facts import HostFacts
 
 from tests.lab.artifacts import CURRENT, OLDEST, PACKAGED, fetch_binaries, minor
-from tests.support.conformance import sample
-from tests.support.conformance.api_server import ApiServer, api_server
 from tests.support.coordinator.operators import audit, status_of
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import hold_port
+from tests.support.parity import sample
+from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.paths import REPOSITORY
 from tests.support.servers import oidc
 from tests.support.servers.ca import CertificateAuthority

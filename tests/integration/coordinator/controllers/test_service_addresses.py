@@ -20,8 +20,8 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import service_addresses
 
 from tests.lab.artifacts import CURRENT
-from tests.support.conformance.api_server import api_server
 from tests.support.coordinator.services import NODES, POOL, candidates, set_pool, with_pool
+from tests.support.parity.api_server import api_server
 from tests.support.servers.processes import eventually, free_ports
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from tests.lab.artifacts import CURRENT
 from tests.support.bmc import UUID, running_bmc
-from tests.support.conformance.api_server import api_server
 from tests.support.coordinator.running import Running
+from tests.support.parity.api_server import api_server
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The essential flags of each minor version. tests/conformance compares the complete output with kubeadm's."""
+"""The essential flags of each minor version. tests/parity compares the complete output with kubeadm's."""
 
 from __future__ import annotations
 

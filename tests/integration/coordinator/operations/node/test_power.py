@@ -35,9 +35,9 @@ from msgspec.structs import replace
 from tests.lab.artifacts import CURRENT
 from tests.lab.bmc import Emulator, Protocol
 from tests.support.bmc import running_bmc
-from tests.support.conformance.api_server import api_server
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import Running
+from tests.support.parity.api_server import api_server
 
 STORAGE = "storage.k8s.io/v1"
 OWN = "kubefort"

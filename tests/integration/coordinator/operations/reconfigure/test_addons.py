@@ -29,8 +29,8 @@ from kubefort_coordinator.state.records.addons import AddonRecord, Release
 from msgspec.structs import replace
 
 from tests.lab import artifacts
-from tests.support.conformance.api_server import ApiServer, api_server
 from tests.support.coordinator.addons import DATA, Object, Site, site_of, thing
+from tests.support.parity.api_server import ApiServer, api_server
 
 HELM = {"3.9": "v1.20.0", "3": "v1.34.0", "4": "v1.36.0"}
 """A Helm version → a Kubernetes version for which the lab uses it."""

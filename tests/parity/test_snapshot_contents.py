@@ -11,7 +11,7 @@ from kubefort_coordinator.clients.etcd.snapshots import save
 from kubefort_coordinator.pki.keystore import Pki
 
 from tests.lab.artifacts import CURRENT
-from tests.support.conformance.api_server import api_server
+from tests.support.parity.api_server import api_server
 
 
 def system_object(kind: str, name: str, **fields: Any) -> dict[str, Any]:

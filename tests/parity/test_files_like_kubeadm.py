@@ -20,9 +20,9 @@ from kubefort_agent import desired
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import File, Kubeconfig, StaticPod
 
-from tests.support.conformance.compare import differences, pod, pruned
-from tests.support.conformance.known_differences import expected
-from tests.support.conformance.kubeadm_output import Stock
+from tests.support.parity.compare import differences, pod, pruned
+from tests.support.parity.known_differences import expected
+from tests.support.parity.kubeadm_output import Stock
 
 USAGES = {ExtendedKeyUsageOID.SERVER_AUTH: "server", ExtendedKeyUsageOID.CLIENT_AUTH: "client"}
 

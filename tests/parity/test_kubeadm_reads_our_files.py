@@ -17,7 +17,7 @@ from kubefort_coordinator.pki.keystore import Pki
 
 from tests.lab.artifacts import fetch_binaries
 from tests.lab.shell import run
-from tests.support.conformance.kubeadm_output import Stock
+from tests.support.parity.kubeadm_output import Stock
 
 
 class LocalSource(CoordinatorSource):

@@ -36,7 +36,7 @@ from kubefort_coordinator.phases import old_keys
 from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
-from tests.support.conformance import sample
+from tests.support.parity import sample
 from tests.support.servers.processes import Process, eventually, free_ports
 
 pytestmark = pytest.mark.timeout(900)

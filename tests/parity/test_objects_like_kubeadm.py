@@ -14,9 +14,9 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.versions import parse, rules
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
-from tests.support.conformance.compare import differences, pruned, without
-from tests.support.conformance.known_differences import expected
-from tests.support.conformance.kubeadm_output import Stock
+from tests.support.parity.compare import differences, pruned, without
+from tests.support.parity.known_differences import expected
+from tests.support.parity.kubeadm_output import Stock
 
 TOKEN = re.compile(r"Secret bootstrap-token-\w+")
 HASH = "kubeadm.kubernetes.io/component-config.hash"

@@ -12,7 +12,7 @@ from kubefort.model.cluster import Cluster
 from kubefort_coordinator.clients.kubernetes.client import ApiError
 
 from tests.lab.artifacts import PACKAGED, minor
-from tests.support.conformance.api_server import api_server
+from tests.support.parity.api_server import api_server
 from tests.support.servers.processes import eventually
 
 pytestmark = pytest.mark.timeout(300)

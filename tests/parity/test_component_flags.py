@@ -15,8 +15,8 @@ from kubefort_agent.components.kubelet import flags
 from kubefort_agent.host.facts import HostFacts
 
 from tests.lab.artifacts import fetch_binaries
-from tests.support.conformance import sample
-from tests.support.conformance.kubeadm_output import VERSIONS, Stock
+from tests.support.parity import sample
+from tests.support.parity.kubeadm_output import VERSIONS, Stock
 
 
 @pytest.mark.parametrize("name", [*CONTROL_PLANE_COMPONENTS, "kubelet"])

@@ -20,8 +20,8 @@ from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
 
 from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
-from tests.support.conformance import sample
-from tests.support.conformance.api_server import ApiServer, api_server
+from tests.support.parity import sample
+from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually, free_ports, run_process
 
 pytestmark = pytest.mark.timeout(300)

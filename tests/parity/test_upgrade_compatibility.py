@@ -10,7 +10,7 @@ from kubefort_coordinator.clients.kubernetes import apis, metrics, workloads
 from kubefort_coordinator.cluster.health import addons
 
 from tests.lab.artifacts import CURRENT, OLDEST
-from tests.support.conformance.api_server import ApiServer, api_server
+from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually
 
 pytestmark = pytest.mark.timeout(300)

@@ -10,8 +10,8 @@ from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort_agent.host.facts import HostFacts
 
 from tests.lab.artifacts import prefetch
-from tests.support.conformance import sample
-from tests.support.conformance.kubeadm_output import ADDRESS, ENDPOINT, NODE, VERSIONS, Stock, stock
+from tests.support.parity import sample
+from tests.support.parity.kubeadm_output import ADDRESS, ENDPOINT, NODE, VERSIONS, Stock, stock
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -22,7 +22,7 @@ def _binaries() -> None:
 @pytest.fixture(scope="session", params=VERSIONS)
 def theirs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stock:
     if os.geteuid() != 0:
-        pytest.fail("kubeadm --rootfs requires root; run `make conformance` as root")
+        pytest.fail("kubeadm --rootfs requires root; run `make parity` as root")
     return stock(request.param, tmp_path_factory.mktemp(request.param))
 
 

@@ -25,10 +25,10 @@ from kubefort_agent.resources.kubeadm_pod import essence
 from kubefort_agent.runmodes.static_pod import manifest
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
-from tests.support.conformance import sample
-from tests.support.conformance.kubeadm_output import ADDRESS, NODE, Stock, control_plane
 from tests.support.kfctl.kubeadm import found
 from tests.support.kubeadm.cases import AUTHORIZATION, CASES, fragment
+from tests.support.parity import sample
+from tests.support.parity.kubeadm_output import ADDRESS, NODE, Stock, control_plane
 from tests.support.servers.processes import Process, eventually, free_ports
 
 pytestmark = pytest.mark.timeout(900)
