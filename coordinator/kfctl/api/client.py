@@ -352,7 +352,7 @@ async def connect(config: Path, *, redact: bool = False) -> AsyncIterator[Client
     if renewal_due and operator.identity.lifetime_remaining <= 0:
         raise Refused(
             f"the operator certificate in {config} expired at {operator.identity.expires:%Y-%m-%d %H:%M} UTC",
-            "run `kfctl init` as root on the coordinator's host to issue a new one; "
+            "run `kfctl init` as root on the only coordinator's host, or remove the file on one of three coordinators; "
             "on other machines, remove the file and run `kfctl operator request`",
         )
     async with Client(operator, config, redact=redact) as client:
