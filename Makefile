@@ -114,6 +114,8 @@ lint-schemas: $(READY)
 
 # Limit each test process to 4 GiB, so that a memory leak fails the test instead of the machine.
 PYTEST := ulimit -S -d 4194304 && $(BIN)/pytest -q
+# The slow suites skip what has passed on this code, unless AGAIN=1. MINUTES limits the time of one file.
+RECORD := $(PYTHON) -m tests.tools.record run $(if $(AGAIN),--again) $(if $(MINUTES),--minutes=$(MINUTES))
 PARALLEL := -n 2 --dist worksteal
 
 .PHONY: unit
@@ -134,8 +136,8 @@ mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects on
 	ulimit -S -d 4194304 && nice $(PYTHON) -m tests.tools.mutate
 
 .PHONY: fuzz
-fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED; the last line of its output is JSON
-	@$(PYTHON) -m tests.fuzz.campaign --inputs=$(or $(INPUTS),1000000) $(if $(SEED),--seed=$(SEED))
+fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED
+	@$(RECORD) fuzz
 
 .PHONY: parity
 parity: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
@@ -148,19 +150,23 @@ e2e: deb parity ## Run the end-to-end tests that CI runs, on real Kubernetes clu
 	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow and not vm" -x
 
 .PHONY: e2e-vm
-e2e-vm: deb ## Run the end-to-end tests on virtual machines (root, not in CI)
+e2e-vm: deb ## Run the end-to-end tests on virtual machines (root, not in CI); variable: FILES
 	$(NEEDS_ROOT)
-	$(BIN)/pytest -s tests/e2e/vm
+	@$(RECORD) e2e-vm $(FILES)
 
 .PHONY: e2e-all
-e2e-all: deb apt-test ## Run all end-to-end and integration tests, including the slow ones (root, hours)
+e2e-all: deb apt-test ## Run all parity, container and slow integration tests (root, hours); variable: FILES
 	$(NEEDS_ROOT)
-	$(BIN)/pytest --timeout 1800 tests/e2e tests/integration
+	@$(RECORD) e2e-all $(FILES)
 
 .PHONY: soak
 soak: deb ## Cut power at random under write load (root); variables: CUTS (30), MODE (static-pod), SEED
 	$(NEEDS_ROOT)
-	$(PYTHON) -m tests.tools.soak
+	@$(RECORD) soak
+
+.PHONY: results
+results: $(READY) ## Show the record of the slow suites; fail unless everything has passed on this code or has a reason
+	@$(PYTHON) -m tests.tools.record status
 
 .PHONY: bench
 bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## Run all benchmarks in sequence (root)

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NotRequired, TypedDict, TypeVar
 
-from tests.lab import image, machine, network, vm_image
+from tests.lab import image, machine, network, notes, vm_image
 from tests.lab.bmc import Emulator, Protocol
 from tests.lab.container import ContainerHost
 from tests.lab.host import Host
@@ -67,6 +67,7 @@ class Lab:
 
     def __enter__(self) -> Lab:
         self._held.enter_context(locked(f"lab-{self.name}"))  # two runs of one test wait for each other
+        notes.note("lab", self.name)
         if self._file.exists():
             self._state = json.loads(self._file.read_text())
         self.down()
@@ -74,7 +75,10 @@ class Lab:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         with self._held:
-            self.down()
+            try:
+                self.observe()
+            finally:
+                self.down()
 
     @property
     def hosts(self) -> list[Host]:
@@ -309,6 +313,10 @@ class Lab:
             network.set_partitions(self.name, pairs)
 
     # -- logs
+
+    def observe(self) -> None:
+        """Note the hosts and the versions that run on them now, if this run is being recorded."""
+        each(lambda host: notes.observe(host, "VM" if isinstance(host, VirtualMachine) else "container"), self.hosts)
 
     def logs(self, directory: Path) -> None:
         """Collect each host's logs and state in `directory`/HOST/. A dead host does not cause an error."""

@@ -164,6 +164,7 @@ class Operator:
         return output
 
     def add_bundle(self, directory: Path) -> None:
+        self.lab.observe()  # an upgrade follows
         self.first.put(directory, f"{BUNDLE}-new")
         self.kfctl("bundle", "add", f"{BUNDLE}-new")
         self.first.run("rm", "-r", f"{BUNDLE}-new")

@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 from kubefort.model.versions import parse, rules
 
+from tests.lab import notes
 from tests.lab.artifacts import every_minor, fetch_binaries
 from tests.lab.shell import run
 
@@ -79,6 +80,7 @@ def configuration(version: str, changes: dict[str, Any] | None = None) -> str:
 def stock(version: str, directory: Path) -> Stock:
     """Run kubeadm of this version. Requires root, because kubeadm calls chroot."""
     binary = fetch_binaries(version) / "kubeadm"
+    notes.note_probe(f"kubeadm {run(binary, 'version', '--output=short')}")
     root = _root(directory / "files", version)
     for phase in _PHASES:
         run(binary, "init", "phase", *phase.split(), "--config", "/config.yaml", "--rootfs", root, timeout=120)
