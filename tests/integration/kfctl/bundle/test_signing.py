@@ -66,10 +66,15 @@ def test_openssl(signed: tuple[str, Path], options: str, monkeypatch: pytest.Mon
     assert kfctl(f"{command} verify dir --key other") != 0
 
 
+@pytest.fixture(scope="module")
+def cosign() -> Path:
+    """Fetch cosign into the lab's cache, before each test gets a home directory of its own."""
+    return debian.unpacked("trixie", "cosign") / "usr/bin/cosign"
+
+
 @pytest.mark.slow
-def test_cosign(signed: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cosign(cosign: Path, signed: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     command, file = signed
-    cosign = debian.unpacked("trixie", "cosign") / "usr/bin/cosign"
     monkeypatch.setenv("COSIGN_PASSWORD", "secret")
     generate(P256)
     assert kfctl(f"{command} sign dir --key key") == 0
