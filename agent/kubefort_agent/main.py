@@ -125,6 +125,7 @@ async def _preflight(root: Path) -> int:
     from kubefort_agent.host import Host
     from kubefort_agent.preflight.registry import EARLY_CHECKS, preflight
 
+    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/sbin", "/sbin"))  # for matchpathcon; su omits them
     spec = decode(sys.stdin.buffer.read(), NodeSpec, "standard input")
     checks = await preflight(Host(root), spec, () if spec.artifacts else EARLY_CHECKS)
     sys.stdout.write(f"{encode(checks).decode()}\n")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from kubefort.model.runtimes import TITLES, Part, artifacts_of, numbers, unmet_requirement, version_of
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
@@ -9,7 +11,7 @@ from kubefort.model.versions import parse
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.components.bundled_runtime import BLOCKER_HINT, from_bundle, lacking, planned_facts
-from kubefort_agent.host import Host, facts, runtimes
+from kubefort_agent.host import Host, facts, kernel, runtimes
 from kubefort_agent.host.containerd_config import UNIT
 from kubefort_agent.preflight.packages import install
 
@@ -23,6 +25,12 @@ _NEW_BUNDLE = "recreate the bundle with `kfctl bundle create`"
 
 TOLERATES_MISSING_PARSER = (1, 6, 18)
 """Older containerd versions start no container if AppArmor is on and apparmor_parser is missing (containerd#7547)."""
+STACKING = "kernel.apparmor_restrict_unprivileged_unconfined"
+"""If 1, as on Ubuntu 26.04, an unconfined process without CAP_MAC_OVERRIDE can only add a profile to its label (Linux,
+security/apparmor/domain.c). `runc exec` then gets PROFILE//&unconfined, which no signal rule of containerd's default
+profile matches (containerd#12886)."""
+OWN_PROFILE = "/etc/apparmor.d/cri-containerd.apparmor.d"
+"""containerd does not replace a loaded profile of this name."""
 
 
 async def available(host: Host, spec: NodeSpec) -> list[Check]:
@@ -83,16 +91,35 @@ async def containerd_version(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that containerd can load AppArmor profiles if the kernel has AppArmor enabled."""
+    """Check that containerd can load its AppArmor profile, and that the profile suits the kernel."""
     enabled = host.path("/sys/module/apparmor/parameters/enabled")
-    if not enabled.exists() or not enabled.read_text().startswith("Y") or host.path("/sbin/apparmor_parser").exists():
+    if not enabled.exists() or not enabled.read_text().startswith("Y"):
         return []
+    if host.path("/sbin/apparmor_parser").exists():
+        return _denied_signals(host)
     hint = install(host, "apparmor", suse="apparmor-parser")
     message = "AppArmor is enabled, but apparmor_parser is not installed"
     version = numbers(planned_facts(spec, await facts.gather(host.root)).containerd_version)
-    if version and version < TOLERATES_MISSING_PARSER:
+    # Before the download, it is unknown whether the bundle's containerd replaces the host's.
+    if spec.artifacts and version and version < TOLERATES_MISSING_PARSER:
         return [Check("AppArmor", "error", f"{message}; this containerd cannot start containers without it", hint)]
     return [Check("AppArmor", "warning", f"{message}; pods will run without an AppArmor profile", hint)]
+
+
+def _denied_signals(host: Host) -> list[Check]:
+    """Warn only: pods run, and most of them send no signal from an exec."""
+    if _read(kernel.sysctl_path(STACKING, host.root)).strip() != "1" or "//&" in _read(host.path(OWN_PROFILE)):
+        return []
+    message = (
+        f"{STACKING} is 1, so containerd's default AppArmor profile denies signals from `kubectl exec` and "
+        "exec probes (https://github.com/containerd/containerd/issues/12886)"
+    )
+    hint = f"echo {STACKING}=0 >/etc/sysctl.d/99-containerd.conf && sysctl --system   # relaxes this for all users"
+    return [Check("AppArmor", "warning", message, hint)]
+
+
+def _read(path: Path) -> str:
+    return path.read_text(errors="replace") if path.is_file() else ""
 
 
 async def selinux(host: Host, spec: NodeSpec) -> list[Check]:

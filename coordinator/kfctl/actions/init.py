@@ -337,7 +337,8 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     cluster, _ = requested_cluster(options, file, [version])
     node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)
     if not is_member:
-        asyncio.run(check_host(NodeSpec(0, cluster, node, "enrolled", ignored_checks=options.ignored)))
+        for each in asyncio.run(check_host(NodeSpec(0, cluster, node, "enrolled", ignored_checks=options.ignored))):
+            report.note(f"warning: {_describe(each)}")
     return dataclasses.replace(options, bundles=(bundles.download(cluster, sources, report),))
 
 
@@ -351,10 +352,10 @@ def _missing_version(
     return wanted and Patches(None if file.trusted_keys else sources, report.note).resolve(wanted)
 
 
-async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> None:
-    """Run the agent's preflight checks, and `more`. Raises Refused if one reports an error that `spec` does not ignore.
+async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> list[Check]:
+    """Run the agent's preflight checks, and `more`, and return the warnings that `spec` does not ignore.
 
-    For a spec without artifacts, the agent runs only the checks that need no bundle.
+    Raises Refused for such an error. For a spec without artifacts, the agent runs only the checks that need no bundle.
     """
 
     async def ask() -> list[Check]:
@@ -365,8 +366,13 @@ async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> None:
     found = chain.from_iterable(await asyncio.gather(ask(), *more))
     checks = [each for each in found if not ignored & {each.name.lower(), "all"}]
     if errors := [each for each in checks if each.severity == "error"]:
-        lines = (f"  [{each.name}] {each.message}" + (f"\n    {each.hint}" if each.hint else "") for each in errors)
+        lines = (f"  {_describe(each)}" for each in errors)
         raise Refused(
             "\n".join((f"preflight checks failed on {spec.node.name}:", *lines)),
             "fix the errors, or pass --ignore-preflight-errors; nothing was changed",
         )
+    return checks
+
+
+def _describe(check: Check) -> str:
+    return f"[{check.name}] {check.message}" + (f"\n    {check.hint}" if check.hint else "")

@@ -377,3 +377,30 @@ async def test_missing_apparmor_parser_is_reported(host: Host, place: Place) -> 
     assert await failed(host, spec(containerd="1.6.2")) == [("AppArmor", "error")]
     place("/sbin/apparmor_parser", "")
     assert await failed(host, spec()) == []
+
+
+async def test_an_old_containerd_is_no_error_while_the_bundle_is_unknown(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def old() -> str:
+        return "1.6.2"
+
+    monkeypatch.setattr("kubefort_agent.host.runtimes.own_containerd_version", old)
+    place("/sys/module/apparmor/parameters/enabled", "Y\n")
+    (check,) = await runtime_parts.apparmor(host, spec(source="bundle", containerd=""))
+    (early,) = await runtime_parts.apparmor(host, msgspec.structs.replace(spec(source="bundle"), artifacts=()))
+    assert (check.severity, early.severity) == ("error", "warning")
+
+
+@pytest.mark.parametrize(
+    ("enabled", "restricted", "peer", "warned"),
+    [("Y", "1", "", True), ("Y", "0", "", False), ("N", "1", "", False), ("Y", "1", "//&*", False)],
+)
+async def test_a_kernel_that_stacks_profiles_is_reported(
+    host: Host, place: Place, enabled: str, restricted: str, peer: str, warned: bool
+) -> None:
+    place("/sys/module/apparmor/parameters/enabled", f"{enabled}\n")
+    place("/sbin/apparmor_parser", "")
+    place("/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined", f"{restricted}\n")
+    place(runtime_parts.OWN_PROFILE, f"signal peer=cri-containerd.apparmor.d{peer},")
+    assert await failed(host, spec()) == [("AppArmor", "warning")] * warned

@@ -106,6 +106,7 @@ async def test_host_resumes_a_failed_join_with_ignored_checks(running: Running) 
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     host, id = await running.join("w-1", "worker", preflight=(Check("Swap", "error", "swap is on"),))
     assert (await running.end(id)).status == "failed"
+    assert running.world.coordinator.records.require_host("w-1").stage == "enrolled"  # it downloads from the next stage
     async with host.stub() as stub:
         request = fleet_pb2.WatchOwnOperationRequest(resume=True, ignored_checks=["swap"])
         states = [each async for each in stub.WatchOwnOperation(request)]
