@@ -148,6 +148,7 @@ class VirtualMachine(Host):
                 self._image,
                 f"file={self.disk.file},format=raw,cache=unsafe",
                 f"systemd.hostname={self.name}",
+                *(("security=selinux",) if self.suite.endswith("+selinux") else ()),
                 f"ip={self.address}::{prefix}.1:255.255.255.0::eth0:none:{prefix}.1",
             ),
             *("-m", str(MEMORY_MIB), "-uuid", str(uuid.uuid5(uuid.NAMESPACE_DNS, f"{self.name}.{self.lab}"))),

@@ -31,9 +31,12 @@ PACKAGES = (
 )
 """No container runtime and no CNI plugins. Python comes only with the firewall, which is written in it."""
 SUITES = {
-    "trixie": ("etcd-client", "ufw"),
+    "trixie": ("etcd-client", "ufw", "ipset", "ipvsadm"),
     "forky": ("firewalld", "network-manager"),
     "trixie+cloud-init": ("cloud-init",),
+    "trixie+selinux": ("selinux-policy-default",),
+    # What the lab needs to run container hosts in the virtual machine.
+    "trixie+docker": tuple(sorted({*machine.TOOLS.values(), "docker-cli", "python3-bcrypt", "python3-zstandard"})),
 }
 """Suite, with an optional +variant -> its additional packages."""
 

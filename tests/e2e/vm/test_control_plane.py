@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import Lab, artifacts, bundle
+from tests.lab import Lab, artifacts, bundle, until
 from tests.support.cluster import checks, first_hour, kernel, leftovers
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 
@@ -32,10 +32,11 @@ networkctl reload
 """Moves the host's address to a bond, and adds a VLAN with the virtual IP's network."""
 
 
-def slow_probes(component: str) -> dict[str, object]:
+def slow_probes(component: str, **more: object) -> dict[str, object]:
     """Return settings with which kubelet does not kill a component that an emulated CPU makes slow."""
     probe = {"failureThreshold": 100, "timeoutSeconds": 60, "periodSeconds": 30}
-    return {"patch": {"spec": {"containers": [{"name": component, "livenessProbe": probe, "startupProbe": probe}]}}}
+    container = {"name": component, "livenessProbe": probe, "startupProbe": probe, **more}
+    return {"patch": {"spec": {"containers": [container]}}}
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +46,8 @@ def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator(lab, vm.suite, artifacts.CURRENT, [vm], [], vip=VIP)
     operator.settings["components"] = {
         "etcd": slow_probes("etcd"),
-        "kube-apiserver": slow_probes("kube-apiserver"),
+        # The API server exits if its post-start hooks are slow. After a boot, it competes with every other pod.
+        "kube-apiserver": slow_probes("kube-apiserver", resources={"requests": {"cpu": "800m"}}),
         "kube-controller-manager": NO_ELECTION | slow_probes("kube-controller-manager"),
         "kube-scheduler": NO_ELECTION | slow_probes("kube-scheduler"),
     }
@@ -76,7 +78,7 @@ def test_init_makes_a_cluster_that_runs_a_confined_pod(operator: Operator) -> No
     with operator.steps.step("kfctl init"):
         operator.kfctl("init", f"--config={CLUSTER_FILE}", f"--bundle={BUNDLE}")
     with operator.steps.step("deploy a pod, until it answers through the Service"):
-        kernel.deploy(operator, vm)
+        kernel.deploy(operator, vm.name)
         kernel.wait_for_service(operator, vm)
     with operator.steps.step("check the node"):
         kernel.check_node(operator, vm, "2.")
@@ -86,10 +88,27 @@ def test_init_makes_a_cluster_that_runs_a_confined_pod(operator: Operator) -> No
         assert (first_hour.is_blocked(vm, 6443), first_hour.is_blocked(vm, 8098)) == (False, True)
 
 
-def test_a_reboot_ends_pods_gracefully(operator: Operator) -> None:
-    # On an emulated CPU, the API server keeps restarting while everything else starts too. The worker test and the
-    # container tests check that hosts return.
-    first_hour.reboot(operator, operator.first, wait_for_pod=False)
+def test_a_reboot_ends_pods_gracefully_and_the_control_plane_returns(operator: Operator) -> None:
+    first_hour.reboot(operator, operator.first)
+    with operator.steps.step("check the node after the reboot"):
+        kernel.check_node(operator, operator.first, "2.")
+        checks.etcd_healthy(operator)
+
+
+def test_services_work_in_ipvs_mode(operator: Operator) -> None:
+    vm = operator.first
+    with operator.steps.step("change kube-proxy to a unit in IPVS mode"):
+        operator.kfctl("convert", "--component=kube-proxy", "--to=systemd")  # the lab's image has no ipset
+        operator.settings["components"]["kube-proxy"] = {"runMode": "systemd"}
+        operator.settings["kubeProxy"] = {"mode": "ipvs"}
+        vm.write(CLUSTER_FILE, operator.cluster_file())
+        operator.kfctl("apply", "-f", CLUSTER_FILE)
+    timeout = 60 * vm.time_factor
+    until("the rules of the iptables mode are gone", lambda: "KUBE-SVC-" not in vm.run("iptables-save"), timeout, 5)
+    kernel.wait_for_service(operator, vm)
+    kernel.check_dns(operator, f"daemonset/{kernel.NAME}", timeout)
+    address = operator.get("service", kernel.NAME)["spec"]["clusterIP"]
+    assert f"-a -t {address}:80 -r " in vm.run("ipvsadm", "--save", "--numeric")
 
 
 def test_reset_leaves_the_host_as_it_was(operator: Operator, before_init: leftovers.Snapshot) -> None:
@@ -97,3 +116,4 @@ def test_reset_leaves_the_host_as_it_was(operator: Operator, before_init: leftov
         operator.kfctl("reset", "--local", "--yes")
     leftovers.delete_retained_etcd_data(operator.first)
     first_hour.check_as_before(operator.first, before_init)
+    assert operator.first.run("sh", "-ec", "ipvsadm --save --numeric; ipset list -name") == ""

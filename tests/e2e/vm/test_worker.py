@@ -5,6 +5,7 @@ The tests run in order.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 
 import pytest
@@ -85,13 +86,27 @@ def test_commands_and_network_faults_work_as_on_a_container(operator: Operator, 
 def test_join_turns_swap_off_loads_modules_and_runs_a_confined_pod(operator: Operator, vm: Host) -> None:
     assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
     assert "br_netfilter" not in kernel.modules(vm)
-    kernel.deploy(operator, vm)
+    kernel.deploy(operator, vm.name)
     operator.join(vm)
     with operator.steps.step("join to an answer through the Service"):
         kernel.wait_for_service(operator, vm)
     check(operator, vm, "the join")
     first_hour.check_own_python(vm)
     assert (first_hour.is_blocked(vm, 10250), first_hour.is_blocked(vm, 8098)) == (False, True)
+
+
+@pytest.mark.parametrize(("restricted", "outcome"), [(1, "denied"), (0, "sent")])
+def test_preflight_warns_exactly_if_apparmor_denies_signals(
+    operator: Operator, vm: Host, restricted: int, outcome: str
+) -> None:
+    """1 is Ubuntu 26.04's default, and 0 is Debian's."""
+    vm.run("sysctl", f"kernel.apparmor_restrict_unprivileged_unconfined={restricted}")
+    script = "sleep 5 & kill $! 2>/dev/null && echo sent || echo denied"
+    assert (
+        operator.kubectl("exec", f"daemonset/{kernel.NAME}", "-c", "web", "--", "sh", "-c", script).strip() == outcome
+    )
+    found = json.loads(vm.run("sh", "-c", "kubefort-agent preflight </var/lib/kubefort/spec.json"))
+    assert [each["name"] for each in found].count("AppArmor") == restricted
 
 
 def test_the_service_answers_after_network_manager_and_firewalld_restart(operator: Operator, vm: Host) -> None:

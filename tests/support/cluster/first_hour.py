@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 
+import httpx
+
 from tests.lab import Host
 from tests.lab.shell import until
 from tests.support.cluster import kernel, leftovers
@@ -42,16 +44,25 @@ def check_own_python(host: Host) -> None:
     assert all(path.startswith("/usr/lib/kubefort/") for path in mapped), mapped
 
 
-def reboot(operator: Operator, host: Host, *, wait_for_pod: bool = True) -> None:
+def reboot(operator: Operator, host: Host) -> None:
     """Shut the host down and start it. Assert that kubelet ran the pod's preStop hook."""
     boot_id = host.read("/proc/sys/kernel/random/boot_id")
     with operator.steps.step("shut down"):
         host.stop()
-    with operator.steps.step("power-on to an answer through the Service, after a shutdown" if wait_for_pod else "boot"):
+    with operator.steps.step("power-on to an answer through the Service, after a shutdown"):
         host.start()
         assert host.read(f"{kernel.STOPPED}/boot-id") == boot_id
-        if wait_for_pod:
-            kernel.wait_for_service(operator, host)
+        if host is operator.first:
+            until(f"the API server on {host.name} is ready", lambda: _is_ready(host), 300 * host.time_factor, 10)
+        kernel.wait_for_service(operator, host)
+
+
+def _is_ready(host: Host) -> bool:
+    """Ask from outside: on an emulated host, a loop of kubectl starves the API server while it starts."""
+    try:
+        return httpx.get(f"https://{host.address}:6443/readyz", verify=False, trust_env=False, timeout=30).is_success
+    except httpx.TransportError:
+        return False
 
 
 def snapshot(host: Host) -> leftovers.Snapshot:

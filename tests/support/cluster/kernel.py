@@ -53,10 +53,11 @@ def modules(host: Host) -> set[str]:
     return {line.split()[0] for line in host.read("/proc/modules").splitlines()}
 
 
-def deploy(operator: Operator, host: Host) -> None:
-    """Keep one pod on `host`, behind a Service.
+def deploy(operator: Operator, node: str, *, plain: bool = False) -> None:
+    """Keep one pod on `node`, behind a Service.
 
     Its container "web" serves the host's boot id under the runtime's default AppArmor profile; "confined" has PROFILE.
+    A `plain` pod needs neither AppArmor nor access to the host's files: it has only "web", without the preStop hook.
     """
     serve = "cat /proc/sys/kernel/random/boot_id >/www/index.html && httpd -p 8080 -h /www"
     # Process 1 ignores SIGTERM unless it has a handler, and a shutdown would wait 90 s for it.
@@ -66,6 +67,8 @@ def deploy(operator: Operator, host: Host) -> None:
         "name": "web",
         "command": ["/bin/sh", "-c", f"{serve} || exit; {idle}"],
         "resources": {"limits": {"memory": MEMORY_LIMIT}},
+    }
+    hook = {
         "lifecycle": {"preStop": {"exec": {"command": ["cp", "/www/index.html", "/stopped/boot-id"]}}},
         "volumeMounts": [{"name": "stopped", "mountPath": "/stopped"}],
     }
@@ -75,10 +78,10 @@ def deploy(operator: Operator, host: Host) -> None:
         "securityContext": {"appArmorProfile": {"type": "Localhost", "localhostProfile": PROFILE}},
     }
     pod = {
-        "nodeSelector": {"kubernetes.io/hostname": host.name},
+        "nodeSelector": {"kubernetes.io/hostname": node},
         "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],
-        "volumes": [{"name": "stopped", "hostPath": {"path": STOPPED, "type": "DirectoryOrCreate"}}],
-        "containers": [web | common, confined | common],
+        "volumes": [] if plain else [{"name": "stopped", "hostPath": {"path": STOPPED, "type": "DirectoryOrCreate"}}],
+        "containers": [web | common] if plain else [web | hook | common, confined | common],
     }
     labels = {"app": NAME}
     daemon_set = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
@@ -120,7 +123,7 @@ def check_node(operator: Operator, host: Host, containerd: str) -> None:
     pod = _ready_pod(operator, timeout)
     _check_cgroups(operator, host, pod)
     _check_apparmor(operator, pod["metadata"]["name"])
-    _check_dns(operator, pod["metadata"]["name"], timeout)
+    check_dns(operator, pod["metadata"]["name"], timeout)
     checks.nothing_to_change(operator, timeout)
     assert host.run("systemctl", "--failed", "--no-legend") == ""
 
@@ -158,7 +161,8 @@ def _check_apparmor(operator: Operator, pod: str) -> None:
         assert output.splitlines() == [f"{profile} (enforce)", "written", outcome]
 
 
-def _check_dns(operator: Operator, pod: str, timeout: float) -> None:
+def check_dns(operator: Operator, pod: str, timeout: float) -> None:
+    """Wait until `pod`, a name for `kubectl exec`, resolves the Service through the cluster's DNS."""
     address = operator.get("service", NAME)["spec"]["clusterIP"]
 
     def resolves() -> bool:
