@@ -74,6 +74,13 @@ repo: packages ## Make signed apt and dnf repositories in build/repo; variable: 
 	@sh packaging/apt-needs gpg=gnupg gpg-agent=gnupg apt-ftparchive=apt-utils rpmsign=rpm createrepo_c=createrepo-c
 	@$(PYTHON) packaging/repository.py
 
+.PHONY: release
+release: ## Build and sign what a release publishes, from a clean tree; variable: KUBEFORT_SIGNING_KEY
+	@changes=$$(git status --porcelain --untracked-files=normal); [ -z "$$changes" ] || { \
+		printf 'cannot build a release: commit or remove these changes first\n%s\n' "$$changes" >&2; exit 1; }
+	@env --unset=SOURCE_DATE_EPOCH $(MAKE) --no-print-directory repo
+	@echo "built from commit $$(git rev-parse HEAD); to publish dist/ and build/repo/, see docs/releasing.md"
+
 .PHONY: docs
 docs: $(READY) ## Build the documentation site in build/site, and check its links
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict

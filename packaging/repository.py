@@ -6,6 +6,8 @@ Make signed apt and dnf repositories in TARGET (build/repo) from the packages in
     deb/            a flat apt repository with a signed InRelease
     rpm/            signed packages, and repodata with a signed repomd.xml
 
+Also sign the checksums in PACKAGES, as SHA256SUMS.asc. The .rpm files there stay unsigned, and thus reproducible.
+
 KUBEFORT_SIGNING_KEY names a key in GnuPG's keyring. Without it, a key is created once in `keyring()`.
 """
 
@@ -76,6 +78,8 @@ async def create(packages: Path = TOP / "dist", target: Path = TOP / "build/repo
         for package in found:
             shutil.copy(package, target / kind)
         await index(target / kind, key)
+    (packages / "SHA256SUMS.asc").unlink(missing_ok=True)
+    await sign(key, "--detach-sign", packages / "SHA256SUMS", packages / "SHA256SUMS.asc")
     files.write(target / "kubefort.asc", await tool("gpg", "--armor", "--export", key))
     return target
 

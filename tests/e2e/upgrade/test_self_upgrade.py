@@ -1,4 +1,4 @@
-"""Kubefort upgrades its own packages and rolls back broken ones. The tests run in order."""
+"""Kubefort upgrades itself from its first release, and rolls back broken packages. The tests run in order."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.releases import release
-from tests.support.paths import REPOSITORY
+from tests.support.cluster.releases import FIRST, first_release, release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -21,10 +20,12 @@ BAD, GOOD = f"{__version__}+bad", f"{__version__}+good"
 
 
 @pytest.fixture(scope="module")
-def operator(lab: Lab) -> Operator:
+def operator(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Operator:
+    former = first_release(tmp_path_factory.mktemp("former"))
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1)
+    operator.packages = former
     operator.build_from_file()
-    operator.first.put(REPOSITORY / "dist", "/root/former")
+    operator.first.put(former, "/root/former")
     return operator
 
 
@@ -36,10 +37,10 @@ def test_coordinator_that_does_not_start_is_rolled_back(operator: Operator, tmp_
     release(tmp_path, BAD, broken="kubefort-coordinator")
     operator.first.put(tmp_path, "/root/bad")
     command = ("kfctl", "self-upgrade", BAD, "--packages=/root/bad", "--rollback-timeout=10s")
-    assert f"no packages for Kubefort {__version__}" in operator.first.run(*command, check=False)
+    assert f"no packages for Kubefort {FIRST}" in operator.first.run(*command, check=False)
     code, output = operator.first.run_coded(*command, "--packages=/root/former", check=False, timeout=400)
     assert (code, "cp1 rolled back" in output, "did not confirm" in output) == (1, True, True), output
-    assert [installed(host) for host in operator.hosts] == [{f"ii {__version__}"}] * 2
+    assert [installed(host) for host in operator.hosts] == [{f"ii {FIRST}"}] * 2
     checks.nothing_to_change(operator)
 
 

@@ -40,6 +40,7 @@ class Operator:
         vip: The cluster's virtual IP, or "" for none.
         settings: Additional cluster.yaml settings.
         service_addresses: The range of addresses for Services of type LoadBalancer, or "" for none.
+        packages: The directory with the Kubefort package to install.
     """
 
     lab: Lab
@@ -51,6 +52,7 @@ class Operator:
     steps: Steps = field(default_factory=Steps)
     settings: dict[str, Any] = field(default_factory=dict)
     service_addresses: str = ""
+    packages: Path = REPOSITORY / "dist"
 
     @property
     def hosts(self) -> list[Host]:
@@ -79,7 +81,7 @@ class Operator:
             each(self.install_on, self.hosts)
 
     def install_on(self, host: Host) -> None:
-        chosen = package()
+        chosen = package(self.packages)
         host.allow_realtime("kubefort-vip.service", *(["kubefort-bird.service"] if "bgp" in self.settings else []))
         host.put(chosen, f"/root/{chosen.name}")
         host.run("dpkg", "--install", f"/root/{chosen.name}", timeout=180)

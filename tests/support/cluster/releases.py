@@ -1,4 +1,4 @@
-"""Build packages of other Kubefort versions: repackaged copies of dist/."""
+"""Build packages of other Kubefort versions: the first release, and repackaged copies of dist/."""
 
 from __future__ import annotations
 
@@ -9,9 +9,23 @@ from pathlib import Path
 from kubefort import __version__
 from kubefort.system import files
 
-from tests.lab.shell import run
+from tests.lab.shell import LabError, run
 from tests.support.cluster.operator import package
 from tests.support.paths import REPOSITORY
+
+FIRST = "0.1.0"
+"""The oldest version from which a self-upgrade must work."""
+
+
+def first_release(scratch: Path) -> Path:
+    """Return a directory with the package of FIRST: dist/, or a build of its tag if the working tree is later."""
+    if __version__ == FIRST:
+        return REPOSITORY / "dist"
+    if not run("git", "-C", REPOSITORY, "tag", "--list", f"v{FIRST}"):
+        raise LabError(f"cannot build Kubefort {FIRST}: this clone has no tag v{FIRST}; run `git fetch --tags`")
+    run("git", "clone", f"--branch=v{FIRST}", REPOSITORY, scratch, timeout=300)
+    run("make", "-C", scratch, "deb", timeout=1200)
+    return scratch / "dist"
 
 
 def with_version(home: Path, version: str) -> None:
