@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
+from kubefort import __version__
 
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT, OLDEST
@@ -15,7 +16,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.cluster.releases import release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-NEWER = "0.1.0+newer"
+NEWER = f"{__version__}+newer"
 UNITS = ("kubefort-agent.service", "kubefort-vip.service", "kubefort-coordinator.service")
 SEARCH_PATHS = ("/etc", "/usr", "/opt", "/var/lib", "/run/kubefort", "/run/kubefort-vip", "/var/log/pods")
 # Paths that other software changes: the container runtime's store, dpkg's database, systemd's timestamps and seeds.

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc.aio
+from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
@@ -62,7 +63,7 @@ class Host:
     runtime: RuntimeStatus | None = None
     product_uuid: str = ""
     clock: float = 0.0
-    version: str = "0.1.0"
+    version: str = __version__
     protocol: int = 1
     architecture: str = ""
     generation: int = 0
