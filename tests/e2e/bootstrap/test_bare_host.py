@@ -9,21 +9,12 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import leftovers, web
+from tests.support.cluster.bare_host import PURGE
 from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
-PURGE = """
-systemctl stop containerd
-rm /usr/sbin/runc
-dpkg-divert --rename --remove /usr/sbin/runc
-dpkg --purge docker.io docker-cli containerd runc containernetworking-plugins
-apt-get -qq purge --yes '?name(python3)'
-rm -rf /var/lib/containerd /run/containerd /etc/containerd /opt/containerd /etc/cni /opt/cni
-systemctl daemon-reload
-! command -v containerd && ! command -v runc && ! command -v python3
-"""
 
 
 @pytest.fixture(scope="module")

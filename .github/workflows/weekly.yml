@@ -1,0 +1,44 @@
+# NOT YET RUN, on GitHub or elsewhere: neither this file nor tests/internet. Expect to adjust both.
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  internet:
+    strategy:
+      fail-fast: false
+      matrix:
+        test: [default_download, addon_example, conformance]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+      - name: Install hydrophone, which runs Kubernetes' conformance suite
+        if: matrix.test == 'conformance'
+        run: |
+          GOBIN="$RUNNER_TEMP" GOTOOLCHAIN=auto go install sigs.k8s.io/hydrophone@v0.8.0
+          sudo install "$RUNNER_TEMP/hydrophone" /usr/local/bin
+      - name: Free disk space for the lab
+        run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache
+      - name: Run the test
+        env:
+          TEST: ${{ matrix.test }}
+        run: |
+          sudo --set-home make deb
+          sudo --set-home .venv/bin/pytest -s tests/internet -k "$TEST"
+      - name: Make the logs readable
+        if: ${{ !cancelled() }}
+        run: sudo chmod -R a+rX build
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
+        if: ${{ !cancelled() }}
+        with:
+          name: ${{ matrix.test }}
+          path: build/logs
