@@ -88,9 +88,9 @@ docs: $(READY) ## Build the documentation site in build/site, and check its link
 
 ## Test
 
-LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas lint-docs
+LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas lint-docs lint-workflows
 .PHONY: lint $(LINTS)
-lint: $(READY) ## Run ruff, mypy, import-linter and buf, and check generated files and links (make -k runs all)
+lint: $(READY) ## Run ruff, mypy, import-linter, buf and actionlint, and check generated files and links (make -k runs all)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
 
 lint-style: $(READY)
@@ -115,6 +115,9 @@ lint-generated: $(READY)
 
 lint-docs: docs
 	$(PYTHON) packaging/links.py
+
+lint-workflows: $(READY)
+	$(PYTHON) -m tests.tools.actionlint
 
 lint-schemas: $(READY)
 	$(PYTHON) packaging/schemas.py check
@@ -193,11 +196,20 @@ bench-fanout bench-artifacts: bench-%: $(READY)
 
 ## Demo
 
+DEMO_LOG := build/demo.log
+DEMO_FAILED = { echo; echo "The demo failed. The end of $(DEMO_LOG):"; tail -n 15 $(DEMO_LOG); exit 1; } >&2
+# Print a title, run make with some arguments, and print the time, in the columns of tests/tools/demo.py.
+demo-step = printf '%-66s' '$(1)'; $(MAKE) $(2) >>$(DEMO_LOG) 2>&1 || $(DEMO_FAILED); printf '%8d s\n' $$SECONDS
+
 .PHONY: demo demo-down
-demo: $(READY) ## Create a five-host cluster, cut its power and show the recovery (root)
+demo: ## Create a five-host cluster, cut its power and show the recovery (root)
+	@cat tests/tools/demo.txt
 	$(NEEDS_ROOT)
-	@$(MAKE) --no-print-directory -j2 TOGETHER=1 lab-prepare deb
-	@$(PYTHON) -m tests.tools.demo up
+	@[ ! -t 0 ] || read -rp 'Press Enter to start, or Ctrl-C to leave this machine as it is. '
+	@mkdir -p build; : >$(DEMO_LOG); printf 'The details go to %s.\n\n' $(DEMO_LOG)
+	@$(call demo-step,install the Python tools,setup)
+	@$(call demo-step,start Docker; build the host image and the package,-j2 TOGETHER=1 lab-prepare deb)
+	@$(PYTHON) -m tests.tools.demo up 2>>$(DEMO_LOG) || $(DEMO_FAILED)
 
 demo-down: $(READY) ## Remove the demo hosts (root)
 	$(NEEDS_ROOT)

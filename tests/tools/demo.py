@@ -3,36 +3,60 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
 
-from tests.lab import Lab
+from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 from tests.support.cluster import blackout, checks, services, vip_failover
 from tests.support.cluster.operator import Operator
+from tests.support.cluster.steps import Steps
 
 LAB = "demo"
 VERSION = CURRENT
 
 
+class Shown(Steps):
+    """Print one line for each step to stdout, when it ends. A terminal also shows the step that is running."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._output = sys.stdout
+
+    @contextmanager
+    def step(self, title: str) -> Iterator[None]:
+        if self._output.isatty():
+            print(f"{title} ...", end="\r", file=self._output, flush=True)
+        with super().step(title):
+            yield
+
+    def figure(self, what: str, value: str) -> None:
+        print(f"{what:<65} {value:>10}", file=self._output, flush=True)
+
+
 def up() -> None:
     """Build a five-host cluster, cut the power of one host and then of all, publish a Service, and leave it up."""
-    Lab(LAB).down()
-    operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 3, 2)
-    services.configure(operator, 20)
-    try:
+    steps = Shown()
+    with redirect_stdout(sys.stderr):
+        with steps.step(f"download Kubernetes {VERSION} and build its images"):
+            bundle.ensure(VERSION)
+        with steps.step("start 5 hosts"):
+            Lab(LAB).down()
+            operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 3, 2)
+        operator.steps = steps
+        services.configure(operator, 20)
         operator.build()
-        checks.deploy_echo(operator)
-        with operator.steps.step("check the cluster"):
+        with steps.step("start pods and check the cluster"):
+            checks.deploy_echo(operator)
             checks.cluster_works(operator)
             checks.nothing_to_change(operator)
         vip_failover.survive(operator)
         blackout.survive(operator)
-        with operator.steps.step("create a Service of type LoadBalancer, until its address answers"):
+        with steps.step("create a Service of type LoadBalancer, until its address answers"):
             address = services.publish(operator)
-    finally:
-        print(f"\n{operator.steps.table()}\n")
     print(
-        f"The cluster is running: Kubernetes {VERSION} on 3 control-plane hosts and 2 workers.\n"
+        f"\nThe cluster is running: Kubernetes {VERSION} on 3 control-plane hosts and 2 workers.\n"
         f"The API server is at https://{operator.vip}:6443.\n\n"
         "To explore it, open a shell on the first host:\n"
         f"  make lab-ssh LAB={LAB} HOST=cp1\n"

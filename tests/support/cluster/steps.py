@@ -22,9 +22,9 @@ class Steps:
         try:
             yield
         except BaseException:
-            self.rows.append((title, f"failed after {time.monotonic() - start:.1f} s"))
+            self.figure(title, f"failed after {time.monotonic() - start:.1f} s")
             raise
-        self.rows.append((title, f"{time.monotonic() - start:.1f} s"))
+        self.figure(title, f"{time.monotonic() - start:.1f} s")
 
     def figure(self, what: str, value: str) -> None:
         """Record a measurement."""

@@ -1,4 +1,4 @@
-"""Test targets install the tools that a minimal Debian lacks before they run pytest."""
+"""Test targets install the tools that a minimal Debian lacks before they run pytest, and the demo announces its own."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from tests.lab import machine
 from tests.support.paths import REPOSITORY
 
 
@@ -16,3 +17,11 @@ def test_a_target_installs_its_tools_first(target: str, tools: set[str]) -> None
         ["make", "--dry-run", target], cwd=REPOSITORY, capture_output=True, text=True, check=True
     ).stdout
     assert tools <= set(re.findall(r"(\S+)=\S+", plan.partition("pytest")[0]))
+
+
+def test_the_demo_first_names_every_package_that_it_installs() -> None:
+    command = ["make", "--dry-run", "--always-make", "--no-print-directory"]
+    demo, setup = (subprocess.check_output([*command, each], cwd=REPOSITORY, text=True) for each in ("demo", "setup"))
+    assert demo.splitlines()[0] == "cat tests/tools/demo.txt"
+    packages = {*machine.TOOLS.values(), *re.findall(r"=(\S+)", re.findall(r"apt-needs .*", setup)[0])}
+    assert packages <= set(re.findall(r"[\w.-]*\w", (REPOSITORY / "tests/tools/demo.txt").read_text()))
