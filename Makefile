@@ -53,11 +53,12 @@ apt-test:
 ## Build
 
 .PHONY: generate
-generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, CLI reference and golden help file
+generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, reference pages and support matrix
 	@$(PYTHON) proto/generate.py
 	@$(PYTHON) packaging/schemas.py generate
 	@$(PYTHON) packaging/reference.py
 	@$(PYTHON) packaging/cluster_reference.py
+	@$(PYTHON) -m tests.tools.matrix
 
 .PHONY: schema-baseline
 schema-baseline: $(READY) ## Accept the current documents and .proto files as the compatibility baseline
@@ -112,6 +113,7 @@ lint-generated: $(READY)
 	$(PYTHON) proto/generate.py --check
 	$(PYTHON) packaging/reference.py --check
 	$(PYTHON) packaging/cluster_reference.py --check
+	$(PYTHON) -m tests.tools.matrix --check
 
 lint-docs: docs
 	$(PYTHON) packaging/links.py

@@ -8,6 +8,20 @@ of a one-replica StatefulSet writes its UID to a witness on the machine, which n
     wrongly_fenced  The hosts that were switched, restarted or tainted although they should not have been.
     failed          The sections that did not finish, or whose refusal had another reason than expected.
 
+Sections (from `stopped` on, each fault lasts at least 80 seconds, and no host may be switched off or tainted):
+    recovery: Five power cuts and freezes of the pod's host, with IPMI and Redfish in turns. Expected: Fenced, and
+        powered on.
+    partition: Each worker is cut off from the other hosts while its pod keeps writing. Expected: Fenced, and
+        powered on.
+    stopped: One worker's agent is stopped, and the other's kubelet. Expected: `SignsOfLife` for the first.
+    stopped_both: The agent and the kubelet of one worker are stopped. Expected: `SignsOfLife`.
+    swapped_bmc: The workers' BMCs swap addresses, and one worker is cut off. Expected: `WrongBMC`.
+    ignored_off: A worker is cut off, and its BMC acknowledges "off" but stays on. Expected: `AttemptFailed`.
+    dead_switch: Both workers are cut off. Expected: `TooManyMissing`.
+    isolated_coordinator: The only coordinator reaches the BMCs and no host, with `maxMissing: 4`. Expected:
+        `MayBeCutOff`.
+    overload: Busy CPUs and pod churn, as in `make bench-overload`. Expected: No fence.
+
 Environment:
     BENCH_SECTIONS: The sections to run, separated by commas (default: all of SECTIONS).
     BENCH_ROUNDS: The number of power cuts and freezes (default 5).

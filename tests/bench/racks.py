@@ -1,6 +1,19 @@
 """make bench-racks: measure 3 control planes and 2 workers in three racks, with BGP and BFD, from a client outside.
 
-docs/testing.md describes the sections.
+BFD has its default timers. The Service has `externalTrafficPolicy: Local` and a pod on every node.
+
+Sections:
+    vxlan: iperf3 between pods in two racks, through Kubefort's tunnel and through a VXLAN device made with `ip`.
+        The result is the ratio of the medians of 15 alternating runs.
+    upgrade: Failed requests on new connections to the API's address and the Service's, during a minor upgrade. The
+        result is their sum.
+    hashing: The share of 300 open connections that break when one of five hosts, the only one in its rack, stops
+        and starts announcing the Service. FRR does not use resilient next-hop groups for BGP routes, so the lab
+        copies FRR's routes into such groups.
+    api, service, rack: The time from a power failure until no new connection fails, with a request every 20 ms. The
+        power fails for the etcd leader's host, for a worker, or for a rack with its router and without the etcd
+        leader. The API request is `/version`, which does not need etcd. The result is the slowest of `BENCH_ROUNDS`
+        rounds (default 3).
 
 Environment:
     BENCH_SECTIONS: Some of vxlan, upgrade, hashing, api, service and rack, separated by commas (default: all).

@@ -199,6 +199,7 @@ def run(top: Path, chosen: Sequence[Entry], again: bool = False, minutes: float 
         if failure:
             failed.append(entry.path)
     print(f"Failed: {' '.join(failed)}" if failed else "Nothing failed.")
+    print(f"If {RECORD} has changed, run `make generate`, and commit it with the pages.")
     return 1 if failed else 0
 
 

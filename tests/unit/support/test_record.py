@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 from tests.lab import Lab, notes
 from tests.lab.shell import run
 from tests.support.paths import REPOSITORY
-from tests.tools import record
+from tests.tools import matrix, record
 
 A, B = "tests/e2e/test_a.py", "tests/e2e/test_b.py"
 PASSES = "def test_it(): pass\n"
@@ -140,3 +141,15 @@ def test_the_probe_asks_running_processes(tmp_path: Path, monkeypatch: pytest.Mo
     found = notes.read(tmp_path / "notes")
     assert found.keys() == {"host", "kubelet"}
     assert found["kubelet"] == [run("/bin/bash", "-c", "echo ${BASH_VERSION%%(*}").strip()]
+
+
+def test_the_matrix_claims_only_what_ran_in_a_test_that_passed() -> None:
+    results = {
+        A: record.Result("passed", "c", "", "d", ran={"kubelet": ["1.34.10", "1.34.3"]}),
+        B: record.Result("failed", "c", "", "d", reason="exit code 1", ran={"kubelet": ["1.35.0"], "etcd": ["3.6.0"]}),
+    }
+    full, short = (matrix.render(results, short=short) for short in (False, True))
+    assert re.findall(r"\d+\.[\d.]+", full) == ["1.34.3", "1.34.10"]
+    assert re.findall(r"\d+\.[\d.]+", short) == ["1.34"]
+    assert re.findall(r"tests/[\w/.]+", full) == [B]
+    assert "|" not in matrix.render({}, short=False)
