@@ -89,9 +89,9 @@ docs: $(READY) ## Build the documentation site in build/site, and check its link
 
 ## Test
 
-LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas lint-docs lint-workflows
+LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas lint-docs lint-examples lint-workflows
 .PHONY: lint $(LINTS)
-lint: $(READY) ## Run ruff, mypy, import-linter, buf and actionlint, and check generated files and links (make -k runs all)
+lint: $(READY) ## Run ruff, mypy, import-linter, buf and actionlint, and check generated files, links and examples (make -k runs all)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
 
 lint-style: $(READY)
@@ -118,6 +118,9 @@ lint-generated: $(READY)
 lint-docs: docs
 	$(PYTHON) packaging/links.py
 
+lint-examples: $(READY)
+	$(BIN)/pytest -q tests/unit/docs
+
 lint-workflows: $(READY)
 	$(PYTHON) -m tests.tools.actionlint
 
@@ -132,7 +135,7 @@ PARALLEL := -n 2 --dist worksteal
 
 .PHONY: unit
 unit: $(READY) apt-unit ## Run the unit tests
-	$(PYTEST) $(PARALLEL) tests/unit
+	$(PYTEST) $(PARALLEL) tests/unit --ignore tests/unit/docs  # make lint runs those
 
 .PHONY: integration
 integration: $(READY) apt-test ## Run the integration tests, with real binaries and network namespaces (root)
