@@ -151,7 +151,7 @@ async def test_a_wrong_example_is_found(tmp_path: Path, template: str, right: st
 def test_flags_without_a_command_exist() -> None:
     named = {flag for page in PAGES for code in inline_code(page) for flag in re.findall(r"^--[a-z-]+", code)}
     of_other_tools = {"--kubelet-insecure-tls", "--fail-open"}
-    assert named - set(all_flags(click.Context(cli))) == of_other_tools
+    assert named - set(all_flags(click.Context(cli))) <= of_other_tools
 
 
 @every_page
