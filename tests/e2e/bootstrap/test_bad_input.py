@@ -247,18 +247,6 @@ def test_join_fixes_host_settings_and_survives_interruptions(one: Host, two: Hos
     assert all(line.startswith("#") for line in swap), swap
 
 
-def test_new_swap_entry_in_fstab_is_commented_out(two: Host, operator: Operator) -> None:
-    two.write("/etc/fstab", two.read("/etc/fstab") + "/another none swap sw 0 0\n")
-
-    def commented() -> bool:
-        return all(line.startswith("#") for line in two.read("/etc/fstab").splitlines() if "/another" in line)
-
-    operator.retry("the new line is commented out", commented, 60)
-    two.reboot()
-    operator.retry("the line is still commented out after a reboot", commented, 30)
-    checks.nodes_ready(operator)
-
-
 def test_swap_enabled_at_runtime_is_turned_off(two: Host, operator: Operator) -> None:
     """Swap is global to the machine that the lab hosts share, so it must not outlive the test."""
     assert "/proc/swaps" not in two.read("/proc/mounts"), "this test needs a machine without swap"

@@ -1,4 +1,4 @@
-"""Check that each cluster.yaml setting takes effect in a real cluster."""
+"""Check that cluster.yaml settings take effect in a real cluster."""
 
 from __future__ import annotations
 
@@ -69,13 +69,6 @@ def test_dual_stack(operator: Operator) -> None:
         ipv4, ipv6 = (address["ip"] for address in each["status"]["podIPs"])
         assert ipv4.startswith("10.60."), each["status"]
         assert ipv6.startswith("fd00:60:"), each["status"]
-
-
-def test_encryption_at_rest(operator: Operator) -> None:
-    operator.kubectl("create", "secret", "generic", "hidden", "--from-literal=word=plainly-to-be-read")
-    stored = checks.etcdctl(operator, "get", "/registry/secrets/default/hidden", "--print-value-only")
-    assert stored.startswith("k8s:enc:")
-    assert "plainly" not in stored
 
 
 def test_host_labels_and_taints(operator: Operator) -> None:

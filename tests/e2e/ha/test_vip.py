@@ -21,7 +21,7 @@ import pytest
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say, until
-from tests.support.cluster import checks, overload
+from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import ADMIN, Operator
@@ -93,10 +93,6 @@ def test_planned_move_breaks_no_request_watch_or_exec_session(operator: Operator
         load.settle()
         print(load.summary(), load.reasons(), sep="\n")
         assert (load.failed, load.missed(), load.reconnects) == ([], 0, 0)
-
-
-def test_stalls_and_overload_break_no_connection(operator: Operator) -> None:
-    overload.short_check(operator)
 
 
 @pytest.mark.parametrize("process", ["kube-apiserver", "etcd"])

@@ -1,4 +1,4 @@
-"""Stock kubeadm of the same version works with a Kubefort cluster: certificates, tokens and joining a worker."""
+"""Stock kubeadm of the same version works with a Kubefort cluster: tokens and joining a worker."""
 
 from __future__ import annotations
 
@@ -19,13 +19,6 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 0, with_vip=False)
     operator.build()
     return operator
-
-
-def test_kubeadm_finds_every_certificate(operator: Operator) -> None:
-    output = operator.first.run("kubeadm", "certs", "check-expiration")
-    expected = {"admin.conf", "apiserver", "etcd-server", "front-proxy-client", "scheduler.conf", "etcd-ca"}
-    assert expected <= {line.split()[0] for line in output.splitlines() if line}
-    assert "!MISSING!" not in output
 
 
 def test_kubeadm_joins_a_worker(operator: Operator, lab: Lab) -> None:

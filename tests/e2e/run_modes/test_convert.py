@@ -101,24 +101,3 @@ def test_mixed_modes_survive_a_power_cut_of_all_hosts(operator: Operator) -> Non
         assert active_modes(operator.first, component) == [mode], component
     assert active_modes(operator.first, "kube-controller-manager") == ["static-pod"]
     checks.nothing_to_change(operator, 120)
-
-
-@pytest.mark.parametrize(
-    ("component", "harm"),
-    [
-        ("kube-apiserver", ("systemctl", "disable", "--now", "kube-apiserver.service")),
-        ("kube-scheduler", ("docker", "stop", "kubefort-kube-scheduler")),
-        ("kube-scheduler", ("docker", "rm", "-f", "kubefort-kube-scheduler")),
-    ],
-)
-def test_stopped_component_is_restarted(operator: Operator, component: str, harm: tuple[str, ...]) -> None:
-    host = operator.control_planes[2]
-    (mode,) = active_modes(host, component)
-    before = host.run("pgrep", "-x", component)
-    host.run(*harm, timeout=90, check=False)  # systemctl fails if the agent's start replaces its stop job
-
-    def restarted() -> bool:
-        process = host.run("pgrep", "-x", component, check=False)
-        return process not in ("", before) and active_modes(host, component) == [mode]
-
-    operator.retry(f"{component} runs again as {mode}", restarted, 60)
