@@ -58,6 +58,6 @@ def test_another_directory_without_caches_builds_identical_packages(first: Path,
 
 def test_an_untracked_file_stops_the_release(tmp_path: Path) -> None:
     run("git", "clone", REPOSITORY, tmp_path, timeout=300)
-    (tmp_path / "agent/kubefort_agent/stray.py").touch()
+    (tmp_path / "agent/kubefort_agent/untracked.py").touch()
     code, output = run_coded("make", "-C", tmp_path, "release", check=False)
-    assert (code, "stray.py" in output, (tmp_path / "dist").exists()) == (2, True, False), output
+    assert (code, "untracked.py" in output, (tmp_path / "dist").exists()) == (2, True, False), output
