@@ -122,5 +122,6 @@ nav:
   - About:
       - Comparison: comparison.md
       - testing.md
+      - releasing.md
       - measured.md
       - measured-history.md
