@@ -11,6 +11,15 @@ from kubefort.system import files, process
 
 from kubefort_agent.host import Host
 from kubefort_agent.resources.base import Resource
+from kubefort_agent.resources.directory import Directory
+
+
+@dataclass(frozen=True)
+class LabelledDirectory(Directory):
+    """A directory that must exist, so that it gets its label before it has files. An existing one keeps its mode."""
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return () if host.path(self.path).is_dir() else await super().diff(host)
 
 
 @dataclass(frozen=True)

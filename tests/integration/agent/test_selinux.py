@@ -6,14 +6,15 @@ import os
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
-from kubefort.system import files
+from kubefort.system import files, paths
 from kubefort_agent import desired
 from kubefort_agent.components import component
 from kubefort_agent.host import Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import Binary
-from kubefort_agent.resources.label import Label
+from kubefort_agent.resources.label import Label, LabelledDirectory
 from kubefort_agent.runmodes import static_pod
 
 from tests.support.agent.specs import make_context
@@ -55,3 +56,17 @@ def test_labels_and_pod_type_are_set_only_with_selinux(selinux: bool) -> None:
     kubelet = next(each for each in resources if isinstance(each, Binary) and each.artifact.name == "kubelet")
     assert (resources[resources.index(kubelet) + 1] == Label(kubelet.path, Path("/usr/bin/kubelet"))) == selinux
     assert ("spc_t" in str(static_pod.manifest(component("etcd", context), context))) == selinux
+
+
+async def test_directories_get_their_label_before_their_files_and_keep_their_mode(tmp_path: Path) -> None:
+    context = make_context(facts=HostFacts(containerd_version="1.7.24", selinux=True))
+    resources = desired.resources(context.spec, context.facts)
+    assert len({each.key for each in resources}) == len(resources)
+    for directory in (paths.KUBELET, paths.KUBERNETES, Path("/etc/cni")):
+        first = next(n for n, each in enumerate(resources) if any(directory in path.parents for path in each.watched))
+        assert resources.index(Label(directory, directory)) < first
+    assert desired.resources(msgspec.structs.replace(context.spec, stage="enrolled"), context.facts) == ()
+    host, own = Host(root=tmp_path), LabelledDirectory(paths.KUBELET)
+    assert await own.diff(host)
+    host.path(own.path).mkdir(0o700, parents=True)
+    assert await own.diff(host) == ()
