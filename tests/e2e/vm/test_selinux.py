@@ -31,7 +31,7 @@ def operator(lab: Lab) -> Iterator[Operator]:
 
 @pytest.fixture
 def vm(operator: Operator) -> Iterator[Host]:
-    """The virtual machine. Afterwards, print what the policy has denied in this boot."""
+    """The virtual machine. Afterwards, print what the policy has denied so far."""
     (vm,) = operator.workers
     yield vm
     log = vm.run("journalctl", "--boot", "--output=cat", "_TRANSPORT=audit")
@@ -58,7 +58,6 @@ def test_a_permissive_host_joins_and_its_processes_get_their_domains(operator: O
 
 def test_an_enforcing_host_joins_and_runs_a_confined_pod(operator: Operator, vm: Host) -> None:
     operator.force_reset(vm)
-    vm.run("sed", "-i", "s/^SELINUX=.*/SELINUX=enforcing/", "/etc/selinux/config")
-    vm.reboot()
+    vm.run("setenforce", "1")
     operator.join(vm)
     check(operator, vm, "Enforcing")
