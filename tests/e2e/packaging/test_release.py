@@ -26,16 +26,16 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     run("gpgconf", "--homedir", directory / "kubefort-packages/gnupg", "--kill", "gpg-agent")
 
 
-def release(clone: Path, keys: Path, umask: str, **environment: str) -> Path:
+def release(source: Path, clone: Path, keys: Path, umask: str, **environment: str) -> Path:
     script = f'umask {umask}; git clone "$0" "$1"; make -C "$1" release'
     environment |= {"XDG_DATA_HOME": str(keys), "KUBEFORT_SIGNING_KEY": ""}
-    run("sh", "-ec", script, REPOSITORY, clone, env=environment, timeout=2400)
+    run("sh", "-ec", script, source, clone, env=environment, timeout=2400)
     return clone
 
 
 @pytest.fixture(scope="module")
 def first(tmp_path_factory: pytest.TempPathFactory, keys: Path) -> Path:
-    return release(tmp_path_factory.mktemp("first"), keys, "022")
+    return release(REPOSITORY, tmp_path_factory.mktemp("first"), keys, "022")
 
 
 def checksums(clone: Path) -> dict[str, str]:
@@ -52,7 +52,7 @@ def test_the_signature_covers_every_package_and_sbom(first: Path, tmp_path: Path
 
 
 def test_another_directory_without_caches_builds_identical_packages(first: Path, keys: Path, tmp_path: Path) -> None:
-    second = release(tmp_path / "another/clone", keys, "077", XDG_CACHE_HOME=str(tmp_path / "cache"), TZ="JST-9")
+    second = release(first, tmp_path / "a/clone", keys, "077", XDG_CACHE_HOME=str(tmp_path / "cache"), TZ="JST-9")
     assert checksums(second) == checksums(first)
 
 
