@@ -62,6 +62,8 @@ async def stage_modules(python: Path) -> None:
     for source in MODULES:
         shutil.copytree(TOP / source, STAGE / "sources" / Path(source).name, ignore=NOT_INSTALLED)
     (STAGE / "sources" / PAGE).rename(STAGE / "page")
+    for directory in (STAGE / "page").glob("**/"):
+        directory.chmod(0o755)  # copytree keeps the modes of the checkout, which depend on its umask
     if others := [path for path in (STAGE / "sources").rglob("*") if path.is_file() and path.suffix != ".py"]:
         raise KubefortError(
             f"cannot package {others[0]}: the archive holds only modules", "move the data into a module"
