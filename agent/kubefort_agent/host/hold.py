@@ -16,8 +16,9 @@ _DELETE_TABLE = f"add {_TABLE}\ndelete {_TABLE}\n"
 
 def _ruleset(ports: tuple[int, ...]) -> str:
     elements = ", ".join(f"{port} timeout {MAX_HOLD_MS}ms" for port in ports)
+    # With `type` instead of `typeof`, a set from nft 1.1.2 or later crashes kube-proxy's nft 1.0.6 (kubernetes#136786).
     return f"""{_DELETE_TABLE}{_TABLE} {{
-    set ports {{ type inet_service; flags timeout; elements = {{ {elements} }}; }}
+    set ports {{ typeof tcp dport; flags timeout; elements = {{ {elements} }}; }}
     chain input {{
         type filter hook input priority -10;
         ip daddr 127.0.0.1 tcp dport @ports drop

@@ -86,8 +86,12 @@ async def is_applied(local: bytes, hosts: Collection[bytes], subnets: Sequence[s
 
 async def apply(local: bytes, hosts: Collection[bytes], subnets: Sequence[str]) -> None:
     """Replace the table in one transaction. `local` and `hosts` are packed addresses. Raises CommandFailed."""
-    kind, digest = "ipv4_addr" if len(local) == 4 else "ipv6_addr", _digest(local, subnets)
-    lines = [f"table inet {_NAME} {{", f"set hosts {{ type {kind}; elements = {{ {', '.join(map(_text, hosts))} }}; }}"]
+    key, digest = "ip saddr" if len(local) == 4 else "ip6 saddr", _digest(local, subnets)
+    # With `type` instead of `typeof`, a set from nft 1.1.2 or later crashes kube-proxy's nft 1.0.6 (kubernetes#136786).
+    lines = [
+        f"table inet {_NAME} {{",
+        f"set hosts {{ typeof {key}; elements = {{ {', '.join(map(_text, hosts))} }}; }}",
+    ]
     for name, (hook, rules) in _chains(local, subnets).items():
         lines += [f"chain {name} {{", f"type {hook};", *(f'{rule} comment "{digest}"' for rule in rules), "}"]
     await run("nft", "-f", "-", stdin="\n".join((_DELETE_TABLE, *lines, "}\n")).encode(), timeout=30)

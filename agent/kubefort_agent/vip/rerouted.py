@@ -82,9 +82,10 @@ def service_rules(table: str, peers: Mapping[str, tuple[str, ...]], source: str)
         for nodes, addresses in groups.items()
         if nodes
     )
+    # With `type` instead of `typeof`, a map from nft 1.1.2 or later crashes kube-proxy's nft 1.0.6 (kubernetes#136786).
     # The first chain runs before the API's and before conntrack, the second between conntrack and DNAT.
     return f"""table ip {table} {{
-  map begun {{ {key} : ipv4_addr; {size}; timeout {NEW_S}s; }}
+  map begun {{ typeof {flow} : ip daddr; {size}; timeout {NEW_S}s; }}
   set seen {{ {key}; {size}; timeout 10s; }}
   set grace {{ {key}; {size}; timeout {GRACE_S}s; }}
   chain restore {{
