@@ -43,7 +43,16 @@ async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def own_address(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that this host has its advertise address, and the addresses that its components listen on (Address)."""
+    """Check that this host has its advertise address, and the addresses that its components listen on (Address).
+
+    kube-apiserver exits if its advertise address and the first service subnet are of different IP families.
+    """
+    own, services = spec.node.address, spec.cluster.service_subnets[0]
+    if spec.is_control_plane and (":" in own) != (":" in services):
+        family = "IPv6" if ":" in own else "IPv4"
+        message = f"advertise address {own} is {family}, but the first service subnet {services} is not"
+        hint = f"use another --advertise-address, or create the cluster with {family} podSubnets and serviceSubnets"
+        return [Check("Address", "error", message, hint)]
     assigned = facts.addresses()
     needed = [("advertise address", spec.node.address, "join again with the correct --advertise-address")]
     for name, flag, address in fixed_addresses(spec.cluster) if spec.is_control_plane else ():

@@ -253,3 +253,13 @@ async def test_unusable_virtual_ip_is_reported(host: Host, place: Place, monkeyp
     (family,) = await virtualip.virtual_ip(host, other)
     assert "IP families" in family.message
     assert await virtualip.virtual_ip(host, WORKER) == []
+
+
+async def test_control_plane_address_must_be_of_the_family_of_the_first_service_subnet(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(facts, "addresses", lambda: ("2001:db8::1",))
+    node = Node("n1", "2001:db8::1", "control-plane")
+    for subnets, errors in ((("10.96.0.0/12", "fd00:2::/112"), 1), (("fd00:2::/112",), 0)):
+        spec = msgspec.structs.replace(MASTER, node=node, cluster=Cluster("v1.36.2", service_subnets=subnets))
+        assert len(await network.own_address(host, spec)) == errors
