@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -13,7 +14,13 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, ResetArguments
 from kubefort.system.paths import SNAPSHOTS
 
-from kubefort_coordinator.clients.etcd.quorum import fault_tolerance_warning, quorum, remove_blocker, without_quorum
+from kubefort_coordinator.clients.etcd.quorum import (
+    MemberHealth,
+    fault_tolerance_warning,
+    quorum,
+    remove_blocker,
+    without_quorum,
+)
 from kubefort_coordinator.cluster import cordon, snapshots, stored_files, vip
 from kubefort_coordinator.cluster.etcd_members import member_health, member_of, transfer_leadership
 from kubefort_coordinator.cluster.health.host_health import OFFLINE_AFTER_S, not_converged
@@ -40,6 +47,13 @@ LAST_SPEC_S = 1.0
 """Seconds for which a forced reset waits for the host to confirm that it will clean up."""
 
 
+def _require_removable(host: str, member_id: int, health: Sequence[MemberHealth], *, force: bool) -> None:
+    if blocker := remove_blocker(health, member_id, force):
+        loses_quorum = remove_blocker(health, member_id, forced=True)
+        repair = "repair the other etcd members first; run `kfctl doctor`"
+        raise Refused(blocker, repair if loses_quorum else FORCE.format(host))
+
+
 @dataclass(frozen=True)
 class DrainHost(Phase):
     """Evict the host's pods. If the host is offline, Kubernetes reschedules them once the node is deleted."""
@@ -61,6 +75,12 @@ class DrainHost(Phase):
             or (self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S)
         ):
             return DONE
+        others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != self.host]
+        if host.cordon is None and host.etcd is not None and others:  # evict nothing for a removal that is refused
+            async with coordinator.etcd(*others) as etcd:
+                members = await etcd.members()
+                if own := member_of(members, host):
+                    _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
         await cordon.hold(coordinator, self.host)
         wait = await cordon.evict_pods(coordinator, self.host, self.settings)
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
@@ -97,11 +117,7 @@ class RemoveEtcdMember(Phase):
             members = await etcd.members()
             own, health = member_of(members, host), await member_health(etcd, members)
             if own is not None:
-                blocker = remove_blocker(health, own.id, self.force)
-                if blocker:
-                    loses_quorum = remove_blocker(health, own.id, forced=True)
-                    repair = "repair the other etcd members first; run `kfctl doctor`"
-                    raise Refused(blocker, repair if loses_quorum else FORCE.format(self.host))
+                _require_removable(self.host, own.id, health, force=self.force)
                 # The host's API server cannot serve requests without its etcd member.
                 outcome = await HandOverVirtualIP(self.host).run(coordinator)
                 if isinstance(outcome, Wait) and not self.force:

@@ -37,10 +37,21 @@ async def test_remove_drains_the_node_first(running: Running) -> None:
     assert running.world.hosts[3].specs[-1].stage == "absent"
 
 
-async def test_refused_removal_uncordons_the_node(running: Running) -> None:
+async def test_removal_that_would_lose_quorum_is_refused_before_the_drain(running: Running) -> None:
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     ended = await running.end((await running.start("reset", ResetArguments("cp-3", drain=REMOVE))).id)
+    assert (ended.status, running.fakes.kubernetes.log) == ("failed", [])
+
+
+async def test_refused_removal_uncordons_the_node(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def member_fails_during_the_drain(*_: object) -> str:
+        running.fakes.etcd.sick.add("https://192.0.2.2:2379")
+        return ""
+
+    await running.bootstrap()
+    monkeypatch.setattr("kubefort_coordinator.cluster.cordon.evict_pods", member_fails_during_the_drain)
+    ended = await running.end((await running.start("reset", ResetArguments("cp-3", True, REMOVE))).id)
     assert ended.status == "failed"
     assert "only 1 of 2 etcd members would be healthy" in ended.error
     await running.world.until(lambda: running.fakes.kubernetes.log == ["cordon cp-3", "uncordon cp-3"])
