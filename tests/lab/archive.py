@@ -8,12 +8,15 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import struct
 import tarfile
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_NET_BIND_SERVICE = {"SCHILY.xattr.security.capability": struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0).decode()}
+"""What `setcap cap_net_bind_service=+ep` stores: vfs_cap_data in linux/capability.h."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +27,8 @@ class Image:
         files: Path in the image (no leading slash) → local file.
         links: Path in the image → symlink target.
         base: Uncompressed tar files that become the lower layers.
+        user: UID:GID of the process, or "" for root.
+        binds_low_ports: Whether the entrypoint has the file capability cap_net_bind_service.
     """
 
     ref: str
@@ -32,17 +37,21 @@ class Image:
     links: dict[str, str]
     directories: Sequence[str] = ("tmp", "etc")
     base: Sequence[Path] = ()
+    user: str = ""
+    binds_low_ports: bool = False
 
 
 def write(image: Image, target: Path) -> None:
     """Write the image's archive to `target`, using a temporary file in the same directory for the layer."""
     layer = target.with_suffix(".layer")
-    with tarfile.open(layer, "w", format=tarfile.GNU_FORMAT) as tar:
+    with tarfile.open(layer, "w", format=tarfile.PAX_FORMAT) as tar:
         for directory in sorted({str(parent) for path in _paths(image) for parent in Path(path).parents} - {"."}):
             tar.addfile(_entry(directory, tarfile.DIRTYPE, 0o1777 if directory == "tmp" else 0o755))
         for name, source in sorted(image.files.items()):
             entry = _entry(name, tarfile.REGTYPE, 0o755)
             entry.size = source.stat().st_size
+            if image.binds_low_ports and f"/{name}" == image.entrypoint[0]:
+                entry.pax_headers = _NET_BIND_SERVICE
             with source.open("rb") as handle:
                 tar.addfile(entry, handle)
         for name, link in sorted(image.links.items()):
@@ -55,7 +64,7 @@ def write(image: Image, target: Path) -> None:
             "architecture": "amd64",
             "os": "linux",
             "created": "2020-01-01T00:00:00Z",
-            "config": {"Entrypoint": list(image.entrypoint), "Env": [PATH], "WorkingDir": "/"},
+            "config": {"Entrypoint": list(image.entrypoint), "Env": [PATH], "WorkingDir": "/", "User": image.user},
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}" for digest, _ in layers]},
             "history": [{"created": "2020-01-01T00:00:00Z", "created_by": "kubefort lab"} for _ in layers],
         }

@@ -7,7 +7,8 @@ cni/NAME            the CNI plugins
 manifest.json       kubernetesVersion, etcdVersion, artifacts: kind, name, file, sha256, size, and an image's ref
 
 Images have kubeadm's names. The tags of etcd and CoreDNS are the versions of the binaries inside, which may be older
-than the ones that kubeadm would choose.
+than the ones that kubeadm would choose. As in the official images, CoreDNS does not run as root, CoreDNS and
+kube-apiserver have a file capability, and kube-proxy has nft 1.0.6, which is older than the nft of most hosts.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import functools
 import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 from tests.lab import artifacts, debian, image, machine, rootfs, runtime
@@ -39,7 +41,7 @@ PROXY_LINKS = {"bin/sh": "dash"} | {
 }
 PAUSE = '#!/bin/busybox sh\n[ "$#" = 0 ] || exit 0\nexec /bin/pause -P\n'
 """catatonit in pause mode. `kubeadm upgrade` runs the image with -v in a Job, which must exit."""
-FORMAT = 10
+FORMAT = 11
 """Increase this number when bundles that were built earlier must be rebuilt."""
 
 
@@ -96,6 +98,9 @@ def _images(version: str, binaries: dict[str, Path], host_image: str, work: Path
     refs = artifacts.actual_images(version, binaries)
     glibc = rootfs.files(host_image, GLIBC, [], work / "glibc")
     proxy_tools = rootfs.files(host_image, PROXY_TOOLS + PROXY_MATCHES, [PROXY_LIBRARIES], work / "proxy")
+    for package, name in (("nftables", "nft"), ("libnftables1", "libnftables.so.1")):
+        (path,) = (path for path in proxy_tools if Path(path).name == name)
+        proxy_tools[path] = debian.unpacked("bookworm", package) / "usr" / path.removeprefix("usr/")
     busybox = rootfs.files(host_image, ["/bin/busybox"], [], work / "busybox")
 
     def with_binaries(name: str, extra: dict[str, Path], links: dict[str, str]) -> Image:
@@ -106,7 +111,9 @@ def _images(version: str, binaries: dict[str, Path], host_image: str, work: Path
     catatonit = debian.unpacked("trixie", "catatonit") / "usr/bin/catatonit"
     applets = set(run(busybox["bin/busybox"], "--list").split()) - {"busybox"}
     return {
-        **{name: with_binaries(name, {}, {}) for name in (*CONTROL_PLANE, "etcd", "coredns")},
+        **{name: with_binaries(name, {}, {}) for name in (*CONTROL_PLANE, "etcd")},
+        "kube-apiserver": replace(with_binaries("kube-apiserver", {}, {}), binds_low_ports=True),
+        "coredns": replace(with_binaries("coredns", {}, {}), user="65532:65532", binds_low_ports=True),
         "kube-proxy": with_binaries("kube-proxy", proxy_tools, PROXY_LINKS),
         "pause": Image(refs["pause"], ["/pause"], busybox | {"pause": work / "pause", "bin/pause": catatonit}, {}),
         "busybox": Image(

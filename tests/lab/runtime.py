@@ -18,13 +18,13 @@ CNI_PLUGINS = ("bridge", "host-local", "loopback", "portmap")
 def files(version: str) -> Iterator[tuple[str, Path, str]]:
     """Yield the artifact kind, the file and its version for a Kubernetes version. Raises CommandError.
 
-    From v1.34 on, containerd and the plugins are from a later suite, so that an upgrade replaces them.
+    From v1.34 on, containerd and the plugins (1.9) are from a later suite, so that an upgrade replaces them.
     """
     new = artifacts.minor(version) >= 34
     packages = (
         ("runtime", "forky" if new else "trixie", "containerd", ("containerd", "containerd-shim-runc-v2", "ctr")),
         ("runtime", "bookworm", "runc", ("runc",)),
-        ("cni", "trixie" if new else "bookworm", "containernetworking-plugins", CNI_PLUGINS),
+        ("cni", "forky" if new else "bookworm", "containernetworking-plugins", CNI_PLUGINS),
     )
     for kind, suite, package, names in packages:
         release = re.split(r"[^\d.]", run("dpkg-deb", "--field", debian.archive(suite, package), "Version"))[0]
