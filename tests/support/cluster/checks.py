@@ -35,7 +35,7 @@ def etcdctl(operator: Operator, *arguments: str) -> str:
     host = next(host for host in operator.control_planes if host.powered)
     return host.run(
         "etcdctl",
-        "--endpoints=https://127.0.0.1:2379",
+        f"--endpoints=https://{'[::1]' if ':' in host.address else '127.0.0.1'}:2379",
         f"--cacert={pki}/ca.crt",
         f"--cert={pki}/healthcheck-client.crt",
         f"--key={pki}/healthcheck-client.key",
@@ -81,7 +81,8 @@ def etcd_healthy(operator: Operator, timeout: float = 90.0) -> None:
 def api_servers_ready(operator: Operator, timeout: float = 90.0) -> None:
     """Wait until the API server of each control-plane host answers /readyz."""
     for host in operator.control_planes:
-        arguments = ("--kubeconfig=/etc/kubernetes/admin.conf", f"--server=https://{host.address}:6443")
+        address = f"[{host.address}]" if ":" in host.address else host.address
+        arguments = ("--kubeconfig=/etc/kubernetes/admin.conf", f"--server=https://{address}:6443")
 
         def ready(host: Any = host, arguments: tuple[str, ...] = arguments) -> bool:
             output: str = host.run("kubectl", *arguments, "get", "--raw=/readyz")
