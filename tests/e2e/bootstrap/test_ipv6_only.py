@@ -50,9 +50,7 @@ def operator(lab: Lab) -> Operator:
 
 
 def has_only_ipv6(operator: Operator) -> None:
-    assert [host.run("ip", "-4", "-oneline", "address", "show", "scope", "global") for host in operator.hosts] == [
-        ""
-    ] * 3
+    assert not any(host.run("ip", "-4", "-oneline", "address", "show", "scope", "global") for host in operator.hosts)
     assert all(address.startswith("fd00:60:") for _, address in checks.echo_pods(operator).values())
     assert operator.get("service", checks.ECHO)["spec"]["clusterIP"].startswith("fd00:61:")
 
