@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from kubefort.errors import Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import COMPLETE_PHASE
 from msgspec.structs import replace
@@ -46,9 +47,14 @@ class RegisterNode(Phase):
 
 @dataclass(frozen=True)
 class StartNodes(Phase):
-    """Start kubelet on hosts. A control-plane host waits for its own API server, which its kubelet connects to."""
+    """Start kubelet on hosts. A control-plane host waits for its own API server, which its kubelet connects to.
+
+    With `early`, that server need only respond, because another one has created the default roles and priority classes.
+    kubelet then starts while the server checks them one by one. RegisterNodes waits for the server to be ready.
+    """
 
     hosts: tuple[str, ...] = ()
+    early: bool = False
     name: ClassVar[str] = "start-nodes"
 
     @property
@@ -60,12 +66,21 @@ class StartNodes(Phase):
         for name in self.hosts:
             host = coordinator.records.require_host(name)
             if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
-                ready, why = await coordinator.kubernetes(name).ready()
+                api = coordinator.kubernetes(name)
+                ready, why = await (_responds(api) if self.early else api.ready())
                 if not ready:
                     waits.append(f"the API server on {name} to be ready ({why or not_converged(coordinator, name)})")
                     continue
             coordinator.publisher.advance_stage(name, "node")
         return wait_for_all(waits, POLL_INTERVAL_S)
+
+
+async def _responds(api: KubernetesClient) -> tuple[bool, str]:
+    try:
+        await api.version()
+    except Unavailable as error:
+        return False, error.message
+    return True, ""
 
 
 @dataclass(frozen=True)

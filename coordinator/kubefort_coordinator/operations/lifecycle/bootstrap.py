@@ -68,7 +68,7 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         ApplyObjects(),
         StartNodes(hosts=(first, *workers)),
         ApplyCoreComponents(),
-        *((StartNodes(hosts=others),) if others else ()),
+        *((StartNodes(hosts=others, early=True),) if others else ()),
         RegisterNodes(hosts=all_hosts, before_addons=bool(addons)),
         *((ApplyObjects(),) if others else ()),
         *last,

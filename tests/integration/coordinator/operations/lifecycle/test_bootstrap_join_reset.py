@@ -6,6 +6,7 @@ import asyncio
 
 import grpc.aio
 import pytest
+from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.cluster import HostEntry, VirtualIP
 from kubefort.model.operation import OperationState
@@ -14,6 +15,7 @@ from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.phases.control_plane import StartFirstControlPlane
 
+from tests.support.coordinator.fakes import FakeKubernetes
 from tests.support.coordinator.running import ENTRIES, Running, arguments, events, stored_manifests
 
 
@@ -34,6 +36,37 @@ async def test_bootstrap_creates_a_cluster_of_all_hosts(running: Running) -> Non
     assert spec.etcd.initial_cluster == tuple((f"cp-{i}", f"https://192.0.2.{i}:2380") for i in (1, 2, 3))
     assert {peer.name for peer in spec.peers} == {"cp-1", "cp-3"}
     assert running.world.coordinator.publisher.spec("w-1").node.labels == {"a": "b"}
+
+
+async def test_kubelet_starts_when_its_api_server_responds_and_bootstrap_ends_when_that_is_ready(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = "stopped"
+
+    async def version(api: FakeKubernetes) -> str:
+        if "cp-2" in api.hosts and server == "stopped":
+            raise Unavailable("connection refused")
+        return "v1.36.2"
+
+    async def ready(api: FakeKubernetes) -> tuple[bool, str]:
+        return "cp-2" not in api.hosts or server == "ready", "rbac/bootstrap-roles"
+
+    monkeypatch.setattr(FakeKubernetes, "version", version)
+    monkeypatch.setattr(FakeKubernetes, "ready", ready)
+    world, state = running.world, await running.start("bootstrap", arguments(ENTRIES[:2]))
+    for entry in ENTRIES[:2]:
+        await running.join(entry.name, entry.role)
+
+    def waits_for(text: str) -> bool:
+        return any(text in phase.waiting_for for phase in world.server.runner.state(state.id).phases)
+
+    await world.until(lambda: waits_for("connection refused"))
+    assert world.coordinator.publisher.spec("cp-2").stage == "control-plane"
+    server = "starting"
+    await world.until(lambda: waits_for("rbac/bootstrap-roles"))
+    assert world.coordinator.publisher.spec("cp-2").stage == "node"
+    server = "ready"
+    assert (await running.end(state.id)).status == "succeeded"
 
 
 async def test_second_bootstrap_is_refused(running: Running) -> None:
