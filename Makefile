@@ -128,7 +128,9 @@ lint-schemas: $(READY)
 	$(PYTHON) packaging/schemas.py check
 
 # Limit each test process to 4 GiB, so that a memory leak fails the test instead of the machine.
-PYTEST := ulimit -S -d 4194304 && $(BIN)/pytest -q
+# Tests start Python hundreds of times and call fsync often, so cache bytecode, and keep their files in memory if they fit.
+IN_MEMORY = $(shell findmnt -nbo AVAIL,OPTIONS /dev/shm 2>/dev/null | awk '$$1 > 4e9 && !/noexec/ { print "TMPDIR=/dev/shm"; exit }')
+PYTEST = ulimit -S -d 4194304 && env --unset=PYTHONDONTWRITEBYTECODE $(IN_MEMORY) $(BIN)/pytest -q -o tmp_path_retention_policy=failed
 # The slow suites skip what has passed on this code, unless AGAIN=1. MINUTES limits the time of one file.
 RECORD := $(PYTHON) -m tests.tools.record run $(if $(AGAIN),--again) $(if $(MINUTES),--minutes=$(MINUTES))
 PARALLEL := -n 2 --dist worksteal
@@ -144,7 +146,9 @@ integration: $(READY) apt-test ## Run the integration tests, with real binaries 
 	$(PYTEST) --timeout 300 tests/integration -m "alone and not slow"
 
 .PHONY: test
-test: lint unit integration ## Run lint, unit and integration (root, about 15 minutes)
+test: $(READY) ## Run lint, unit and integration (root, about 12 minutes)
+	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test  # apt runs while mypy does
+	@$(MAKE) --no-print-directory unit integration
 
 .PHONY: mutate
 mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects one module
@@ -160,8 +164,9 @@ parity: $(READY) ## Compare the generated files with kubeadm's, for each Kuberne
 	$(BIN)/pytest -q --timeout 2400 tests/parity
 
 .PHONY: e2e
-e2e: deb parity ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)
+e2e: $(READY) ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)
 	$(NEEDS_ROOT)
+	@$(MAKE) --no-print-directory -j2 TOGETHER=1 parity deb lab-prepare
 	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow and not vm" -x
 
 .PHONY: e2e-vm

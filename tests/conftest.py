@@ -7,6 +7,7 @@ call that never returns), faulthandler's watchdog thread dumps all stacks a minu
 from __future__ import annotations
 
 import faulthandler
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -38,6 +39,16 @@ def every_release_is_supported() -> Iterator[None]:
 def pytest_configure(config: pytest.Config) -> None:
     # pytest captures stderr during tests, but not this duplicate.
     config.stash[_stderr] = os.dup(sys.__stderr__.fileno() if sys.__stderr__ else 2)
+
+
+def pytest_collection() -> None:
+    gc.disable()  # Imports create no garbage.
+
+
+def pytest_collection_finish() -> None:
+    # The coordinator and the agent collect garbage after large jobs, and would visit every module and test each time.
+    gc.freeze()
+    gc.enable()
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:

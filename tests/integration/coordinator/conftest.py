@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,11 +12,13 @@ from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.service.agent import Agent
 from kubefort_coordinator.cluster.health.host_health import not_converged
+from kubefort_coordinator.engine.phase import Outcome, Phase, Wait
+from kubefort_coordinator.engine.runner import Runner
 
 from tests.support.coordinator.agent import NOTHING, Checks, no_checks
 from tests.support.coordinator.records import CLUSTER
 from tests.support.coordinator.running import Running, serving
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.world import LONG, POLL_S, World
 
 
 @pytest.fixture
@@ -48,6 +51,20 @@ def agent_checks() -> Checks:
 def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep real agents from reporting the addresses of this machine, which are not those of their hosts."""
     monkeypatch.setattr("kubefort_agent.host.facts.addresses", lambda: ())
+
+
+@pytest.fixture(autouse=True)
+def short_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a waiting phase again soon, because simulated hosts and servers are ready at once. Timeouts do not change."""
+    once = Runner._once
+
+    async def sooner(runner: Runner, phase: Phase, end: float) -> Outcome:
+        outcome = await once(runner, phase, end)
+        return dataclasses.replace(outcome, retry_after=POLL_S) if isinstance(outcome, Wait) else outcome
+
+    monkeypatch.setattr(Runner, "_once", sooner)
+    monkeypatch.setattr("kubefort_coordinator.rollout.gate.POLL_INTERVAL_S", POLL_S)
+    monkeypatch.setattr("kubefort_coordinator.cluster.health.host_health.SETTLED_S", POLL_S)
 
 
 @pytest.fixture

@@ -39,6 +39,7 @@ from kubefort_coordinator.main import setup
 from kubefort_coordinator.util import background
 
 LONG = 120.0
+POLL_S = 0.05
 SPEC_DELAY_S = float(os.environ.get("TEST_SPEC_DELAY_S", "0.01"))
 """How long a spec takes to reach a host. Without a delay, a test that does not wait for it fails only under load."""
 
@@ -336,6 +337,6 @@ class World:
                 seen = self.coordinator.changed.count
                 if condition():
                     return
-                await self.coordinator.changed.wait(seen, 0.5)
+                await self.coordinator.changed.wait(seen, POLL_S)
 
         await within(LONG, wait())

@@ -50,7 +50,7 @@ class Server(http.server.ThreadingHTTPServer):
         pair.write_text(str(key) + signed)
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._context.load_cert_chain(pair)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
 
     def stop(self) -> None:
         """Stop listening. Accepted connections are still served."""

@@ -33,7 +33,7 @@ def tunnelling(address: str, login: str, port: int) -> Iterator[tuple[str, list[
             pass
 
     with http.server.ThreadingHTTPServer((address, 0), Handler) as listener:
-        threading.Thread(target=listener.serve_forever, daemon=True).start()
+        threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield f"http://{address}:{listener.server_port}", requested
         finally:
