@@ -46,7 +46,7 @@ snapshotter = "native"
 """A configuration that unpacks images on any file system."""
 
 
-@pytest.fixture(params=SUITES)
+@pytest.fixture(params=[pytest.param(each, marks=pytest.mark.slow if each == "1.6" else ()) for each in SUITES])
 def containerd(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RealContainerd:
     fakes = FakeBinaries(tmp_path)
     fakes.add("systemctl", SYSTEMCTL)

@@ -137,7 +137,7 @@ async def three(version: str, directory: Path) -> AsyncIterator[Three]:
         await members.close()
 
 
-@pytest.mark.parametrize("version", SUITES)
+@pytest.mark.parametrize("version", [pytest.param("3.4", marks=pytest.mark.slow), "3.5"])
 async def test_each_kind_of_corruption_is_recognised_from_the_termination_log(version: str, tmp_path: Path) -> None:
     async with three(version, tmp_path) as members:
         await members.write(60)

@@ -22,6 +22,7 @@ from kubefort_agent.components.nginx import settings as nginx_settings
 from kubefort_agent.host import Host
 from kubefort_agent.resources import LiveFile
 
+from tests.lab.paths import locked
 from tests.lab.shell import until
 from tests.support.servers.fake_api import Crowd, Server, ca, connect, who
 
@@ -56,10 +57,11 @@ def directory() -> Iterator[Path]:
 
 @pytest.fixture
 def servers(directory: Path) -> Iterator[dict[str, Server]]:
-    found = {address: Server(address, directory) for address in (ONE, TWO)}
-    yield found
-    for server in found.values():
-        server.stop()
+    with locked("balancer-ports"):  # Two workers can get tests of this file, and the ports are fixed.
+        found = {address: Server(address, directory) for address in (ONE, TWO)}
+        yield found
+        for server in found.values():
+            server.stop()
 
 
 def text(name: BalancerKind, wanted: Balancer, directory: Path) -> bytes:
@@ -223,7 +225,7 @@ def test_server_that_shuts_down_keeps_its_connections(
     assert who(watch) == used.address
 
 
-@pytest.mark.parametrize("fault", ["frozen", "etcd"])
+@pytest.mark.parametrize("fault", ["frozen", pytest.param("etcd", marks=pytest.mark.slow)])
 def test_no_connection_is_closed_if_all_servers_stall_and_recover_at_different_times(
     watch: http.client.HTTPSConnection, servers: dict[str, Server], fault: str
 ) -> None:

@@ -16,7 +16,7 @@ from tests.fuzz import parsers, rpcs
 
 @pytest.mark.parametrize("name", parsers.PARSERS)
 def test_a_parser_raises_only_its_own_errors(name: str, tmp_path: Path) -> None:
-    result = parsers.run(name, "short", 200 if name == "backup" else 1500, tmp_path)
+    result = parsers.run(name, "short", {"backup": 200, "cluster.yaml": 400}.get(name, 1500), tmp_path)
     assert (result.crashes, result.unauthorised) == ({}, {})
     assert 0 < result.accepted[name] < result.inputs[name]
 

@@ -251,6 +251,7 @@ def test_master_steps_down_on_one_way_packet_loss(lab: Lab) -> None:
     assert two.status()["state"] == "active"
 
 
+@pytest.mark.slow
 def test_thirty_percent_packet_loss_leaves_one_holder(lab: Lab) -> None:
     _, two = lab.pair()
     with measured(lab, "30 % random loss for 10 s"), lab.filtered("numgen random mod 100 < 30 drop"):

@@ -29,7 +29,13 @@ def unicast(source: str, peer: str) -> str:
 
 @pytest.mark.parametrize(
     ("version", "family", "cast"),
-    [(3, 4, "multicast"), (3, 4, "unicast"), (2, 4, "multicast"), (3, 6, "multicast"), (3, 6, "unicast")],
+    [
+        (3, 4, "multicast"),
+        (3, 4, "unicast"),
+        pytest.param(2, 4, "multicast", marks=pytest.mark.slow),
+        (3, 6, "multicast"),
+        (3, 6, "unicast"),
+    ],
     ids=["v3", "v3-unicast", "v2", "v3-ipv6", "v3-ipv6-unicast"],
 )
 def test_failover_and_preemption_work_in_both_directions_with_keepalived(

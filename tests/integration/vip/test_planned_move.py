@@ -16,7 +16,9 @@ from tests.support.netns.traffic import serve, traffic
 pytestmark = pytest.mark.alone
 
 
-@pytest.mark.parametrize("how", ["move", "take", "stop", "move-ipv6"])
+@pytest.mark.parametrize(
+    "how", ["move", "stop", *(pytest.param(each, marks=pytest.mark.slow) for each in ("take", "move-ipv6"))]
+)
 def test_planned_move_drops_no_request_or_connection(lab: Lab, how: str) -> None:
     one, two, client = lab.host(), lab.host(), lab.host()
     for host in (one, two):
@@ -50,7 +52,7 @@ def test_planned_move_drops_no_request_or_connection(lab: Lab, how: str) -> None
 
 
 # A restart takes seconds on a busy machine.
-@pytest.mark.parametrize(("how", "drain_s"), [("move", 3), ("restart", 10)])
+@pytest.mark.parametrize(("how", "drain_s"), [("move", 3), pytest.param("restart", 10, marks=pytest.mark.slow)])
 def test_connections_left_after_the_drain_are_reset(lab: Lab, how: str, drain_s: int) -> None:
     one, two, client = lab.host(), lab.host(), lab.host()
     for host in (one, two):

@@ -18,7 +18,13 @@ pytestmark = pytest.mark.alone
 NEW, NEW6 = "10.99.0.101", "fd99::101"
 
 
-@pytest.mark.parametrize(("old", "new", "holder_first"), [(VIP, NEW, True), (VIP, NEW, False), (VIP6, NEW6, True)])
+@pytest.mark.parametrize(
+    ("old", "new", "holder_first"),
+    [
+        (VIP, NEW, True),
+        *(pytest.param(*each, marks=pytest.mark.slow) for each in ((VIP, NEW, False), (VIP6, NEW6, True))),
+    ],
+)
 def test_no_request_or_connection_is_dropped(lab: Lab, old: str, new: str, holder_first: bool) -> None:
     one, two, client = lab.host(), lab.host(), lab.host()
     ipv6 = ":" in old

@@ -72,6 +72,7 @@ def run_flood(lab: Lab, kind: str) -> float:
     return sum(float(process.communicate(timeout=60)[0]) for process in running)
 
 
+@pytest.mark.slow
 def test_flood_of_garbage_does_not_move_the_vip(lab: Lab) -> None:
     one, two = lab.pair(auth=ENFORCE)
     with measured(lab, "flood of garbage"):
@@ -93,6 +94,7 @@ def test_flood_of_forged_advertisements_does_not_cause_a_lasting_split_brain(lab
 BUSY = "while True: pass"
 
 
+@pytest.mark.slow
 def test_eight_busy_loops_leave_one_holder(lab: Lab) -> None:
     one, two = lab.pair(interval_ms=10)
     loops = [subprocess.Popen([*MORTAL, sys.executable, "-c", BUSY]) for _ in range(8)]
@@ -134,6 +136,7 @@ def memory_cgroup(name: str, limit: int) -> Iterator[Path]:
         group.rmdir()
 
 
+@pytest.mark.slow
 def test_memory_pressure_does_not_prevent_failover(lab: Lab, tmp_path: Path) -> None:
     one, two = lab.pair()
     big = tmp_path / "big"

@@ -188,7 +188,7 @@ async def configured(directory: Path, version: str, cluster_yaml: str) -> AsyncI
         pytest.param(
             "authentication-config", next(v for v in PACKAGED if minor(v) == 30), False, marks=pytest.mark.slow
         ),
-        ("oidc-issuer-url: ", CURRENT, False),
+        pytest.param("oidc-issuer-url: ", CURRENT, False, marks=pytest.mark.slow),
         pytest.param("oidc-issuer-url: ", OLDEST, True, marks=pytest.mark.slow),
     ],
 )

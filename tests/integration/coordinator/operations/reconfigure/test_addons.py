@@ -488,7 +488,9 @@ async def test_a_release_heals_after_helm_was_killed(site: Site) -> None:
     assert await statuses(site, "web") == ["superseded", "superseded", "deployed"]
 
 
-@pytest.mark.parametrize("fault", ["template", "object", "kind", "workload"])
+@pytest.mark.parametrize(
+    "fault", ["template", *(pytest.param(each, marks=pytest.mark.slow) for each in ("object", "kind", "workload"))]
+)
 async def test_a_bad_addon_is_named_and_can_be_removed(site: Site, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(phases, "NOT_SERVED_TIMEOUT_S", 0.0)
     make: dict[str, Any] = {

@@ -138,6 +138,7 @@ async def test_dry_run_lists_the_phases(running: Running) -> None:
     assert all("docker" in title for title in changes)
 
 
+@pytest.mark.slow
 async def test_convert_survives_a_crash_at_every_journal_entry(running: Running) -> None:
     world, killer = running.world, Killer()
     await running.bootstrap()

@@ -140,6 +140,7 @@ async def test_an_address_for_bgp_is_added_changed_and_removed_but_does_not_chan
     site.assert_serves_only(A, A)
 
 
+@pytest.mark.slow
 async def test_a_change_survives_a_crash_at_every_journal_entry(site: Site) -> None:
     world = site.running.world
     await site.apply(vip={"address": A})

@@ -135,6 +135,7 @@ async def test_workers_restart_in_batches_and_a_failed_gate_stops_the_rest(runni
     assert ((await running.end(id)).status, restarted()) == ("succeeded", [True, True, True])
 
 
+@pytest.mark.slow
 async def test_each_host_restarts_once_despite_a_crash_at_every_journal_entry(running: Running) -> None:
     world, killer = running.world, Killer()
     await running.bootstrap()

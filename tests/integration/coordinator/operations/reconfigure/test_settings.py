@@ -146,6 +146,7 @@ async def test_invalid_settings_are_refused(running: Running, wanted: ConfigureA
         await running.start("configure", wanted)
 
 
+@pytest.mark.slow
 async def test_configure_survives_a_crash_at_every_journal_entry(running: Running) -> None:
     world, killer = running.world, Killer()
     await running.bootstrap()

@@ -313,7 +313,7 @@ async def test_dry_run_warns_about_removed_apis(running: Running) -> None:
     assert ("g/v1beta1" in warning, "1.36" in warning) == (True, True)
 
 
-@pytest.mark.parametrize("rollback", [False, True])
+@pytest.mark.parametrize("rollback", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_upgrade_survives_a_crash_at_every_journal_entry(running: Running, rollback: bool) -> None:
     hosts = (*ENTRIES[:2], ENTRIES[3])
     await cluster(running, hosts)
