@@ -11,7 +11,8 @@ from tests.support.coordinator.runner import Bench
 
 
 @pytest.fixture
-async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
+async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
+    monkeypatch.setattr("kubefort_coordinator.util.memory.trim", lambda: None)  # it takes longer than these tests
     result = Bench(tmp_path)
     yield result
     await result.close()
