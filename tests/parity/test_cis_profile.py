@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from kubefort.errors import KubefortError
 from kubefort.kubeadm import hardening
 from kubefort.model.cluster import Cluster
 from kubefort_coordinator.clients.kubernetes.client import ApiError
@@ -35,8 +36,8 @@ async def test_oldest_pod_security_and_audit_policy(tmp_path: Path) -> None:
             pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [container]}}
             await server.client.create_if_missing(pod)
 
-        await eventually(lambda: create("default", privileged=False), but=ApiError)
-        await eventually(lambda: create("kube-system", privileged=True), but=ApiError)
+        await eventually(lambda: create("default", privileged=False), but=KubefortError)
+        await eventually(lambda: create("kube-system", privileged=True), but=KubefortError)
         with pytest.raises(ApiError) as refused:
             await create("default", privileged=True)
         assert refused.value.code == 403
