@@ -83,6 +83,7 @@ async def api_server(
         async def ready() -> None:
             ok, why = await client.ready()
             assert ok, why
+            assert await client.get("Namespace", "default"), "the server creates this namespace after it is ready"
 
         await eventually(ready, database, server)
         yield ApiServer(url, ca, client, f"https://127.0.0.1:{client_port}")
