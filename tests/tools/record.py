@@ -1,7 +1,8 @@
 """Run the slow suites one entry at a time, and keep each entry's last result in tests/results.json.
 
 An entry is a test file, the slow tests of a directory in tests/integration, the fuzzer or the soak test. Its code is
-SHARED, its own path, and the conftest.py files above it. A result counts for as long as that code does not change.
+PRODUCT and its own path. A result counts for as long as that code does not change. The tests' helpers are not part of
+it: a repair of the lab does not undo what the product did in an earlier run.
 """
 
 from __future__ import annotations
@@ -28,10 +29,8 @@ from tests.support.paths import REPOSITORY
 from tests.support.pdeathsig import MORTAL
 
 RECORD = "tests/results.json"
-SHARED = (
-    *("proto", "agent", "coordinator", "packaging", "pyproject.toml", "requirements.txt"),
-    *("tests/lab", "tests/support", "tests/data"),
-)
+PRODUCT = ("proto", "agent", "coordinator", "packaging")
+HELPERS = ("pyproject.toml", "requirements.txt", "tests/lab", "tests/support", "tests/data", "tests/*conftest.py")
 SETTINGS = (
     *("CUTS", "MODE", "VERSION", "INPUTS", "SEED", "STEP", "PYTEST_ADDOPTS"),
     *("KUBEFORT_KILLS", "KUBEFORT_INSTANTS", "KUBEFORT_CELLS", "KUBEFORT_ROUND", "KUBEFORT_SPARE", "KUBEFORT_SEED"),
@@ -60,10 +59,6 @@ class Entry:
     path: str
     suite: str
     arguments: tuple[str, ...]
-
-    @property
-    def code(self) -> list[str]:
-        return [*SHARED, self.path, *(str(parent / "conftest.py") for parent in Path(self.path).parents)]
 
 
 def entries(top: Path) -> list[Entry]:
@@ -96,10 +91,10 @@ def git(top: Path, *arguments: str) -> str:
 
 
 def digest(top: Path, entry: Entry) -> str:
-    """Return the digest of an entry's code, or "" if that code has uncommitted changes."""
-    if git(top, "status", "--porcelain", "--untracked-files=all", "--", *entry.code):
+    """Return the digest of an entry's code, or "" if that code or a helper has uncommitted changes."""
+    if git(top, "status", "--porcelain", "--untracked-files=all", "--", *PRODUCT, *HELPERS, entry.path):
         return ""
-    return hashlib.sha256(git(top, "ls-tree", "-r", "HEAD", "--", *entry.code).encode()).hexdigest()[:16]
+    return hashlib.sha256(git(top, "ls-tree", "-r", "HEAD", "--", *PRODUCT, entry.path).encode()).hexdigest()[:16]
 
 
 def load(top: Path) -> dict[str, Result]:

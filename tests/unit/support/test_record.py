@@ -66,7 +66,7 @@ def test_a_run_goes_on_after_a_failure_and_the_next_repeats_only_what_failed(top
 
 @pytest.mark.parametrize(
     ("changed", "stale"),
-    [("docs/a.md", ""), (A, "A"), ("agent/a.py", "AB"), ("tests/lab/a.py", "AB"), ("tests/conftest.py", "AB")],
+    [("docs/a.md", ""), (A, "A"), ("agent/a.py", "AB"), ("packaging/a.txt", "AB"), ("tests/lab/a.py", "")],
 )
 def test_a_result_counts_until_its_code_changes(top: Path, changed: str, stale: str) -> None:
     pretend(top, A)
