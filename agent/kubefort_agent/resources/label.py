@@ -27,7 +27,8 @@ class Label(Resource):
     """Gives `path` the label that the host's policy assigns to the path `like`.
 
     Policies know /usr/bin/containerd, but not the directory that holds Kubefort's binaries. The label is checked like
-    any other state, so it returns after a relabel of the file system. Kubefort does not change the policy.
+    any other state, so it returns after a relabel of the file system. Kubefort does not change the policy. Like
+    restorecon, it keeps a directory's type if the policy calls it customizable: the host's owner has set it.
     """
 
     path: Path
@@ -43,6 +44,8 @@ class Label(Resource):
         found = (files.selinux_label(host.path(self.path)) or b"none").rstrip(b"\0").decode(errors="replace")
 
         async def check() -> tuple[str, ...]:
+            if host.path(self.path).is_dir() and _customizable(host).intersection(found.split(":")[2:3]):
+                return ()
             wanted = await self._wanted(host)
             same = not wanted or found.split(":")[2:3] == wanted.split(":")[2:3]  # user and role do not limit access
             return () if same else (f"{self.path}: SELinux label is {found}, expected {wanted}",)
@@ -64,3 +67,8 @@ class Label(Resource):
                 "install libselinux-utils (Debian: selinux-utils)",
             ) from error
         return "" if output.stdout.startswith("<<none>>") else output.stdout.strip()
+
+
+def _customizable(host: Host) -> set[str]:
+    lists = host.path(Path("/etc/selinux")).glob("*/contexts/customizable_types")
+    return {name for path in lists for name in path.read_text().split()}

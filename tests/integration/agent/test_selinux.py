@@ -42,6 +42,15 @@ async def test_binary_gets_the_label_of_its_usual_path(tmp_path: Path, monkeypat
         assert files.selinux_label(host.path(label.path)) == KUBELET
 
 
+async def test_directory_keeps_a_type_that_its_owner_has_set(tmp_path: Path) -> None:
+    host, label = Host(root=tmp_path), Label(paths.KUBELET, paths.KUBELET)
+    for name in (paths.KUBELET, Path("/etc/selinux/targeted/contexts")):
+        host.path(name).mkdir(parents=True)
+    files.write(tmp_path / "etc/selinux/targeted/contexts/customizable_types", "sandbox_file_t\ncontainer_file_t\n")
+    os.setxattr(host.path(label.path), files.SELINUX, b"system_u:object_r:container_file_t:s0\0")
+    assert await label.diff(host) == ()
+
+
 def test_replaced_file_keeps_its_label(tmp_path: Path) -> None:
     files.write(tmp_path / "file", "old")
     os.setxattr(tmp_path / "file", files.SELINUX, KUBELET)
