@@ -69,7 +69,7 @@ async def _with_connections(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple
 
 def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
     """Return the host's own problems. The coordinator judges holders and conflicts, because it sees all hosts."""
-    hint = f"run `kfctl logs HOST {VIP}` to find the cause"
+    hint = f"run `kfctl logs {VIP} --host HOST` to find the cause"
     if status is None:
         message = f"{VIP} does not respond, so this host can neither hold Service addresses nor update their routes"
         return (Check(NOT_RESPONDING, "warning", message, hint),)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shlex
@@ -146,6 +147,28 @@ async def test_a_wrong_example_is_found(tmp_path: Path, template: str, right: st
     for value, count in ((right, 0), (wrong, 1)):
         page.write_text(template % value)
         assert len([*command_problems(page), *await yaml_problems(page)]) == count
+
+
+def test_kfctl_accepts_the_commands_that_messages_suggest() -> None:
+    def texts(node: ast.AST) -> Iterator[str]:
+        if isinstance(node, ast.JoinedStr):
+            yield "".join(str(each.value) if isinstance(each, ast.Constant) else "VALUE" for each in node.values)
+        elif isinstance(node, ast.Constant):
+            yield str(node.value)
+        elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):  # a docstring
+            for child in ast.iter_child_nodes(node):
+                yield from texts(child)
+
+    problems = []
+    for path in (each for top in ("agent", "coordinator", "proto") for each in (REPOSITORY / top).rglob("*.py")):
+        for text in texts(ast.parse(path.read_text())) if "kfctl " in path.read_text() else ():
+            for words in commands("\n".join(re.findall(r"(?:^|`)(kfctl (?!knows)[^`\n]+)", text, re.MULTILINE))):
+                try:
+                    parse(words, may_be_a_name=True)
+                except click.UsageError as error:
+                    if "'VALUE'" not in error.format_message():  # known only at run time
+                        problems.append(f"{path.name}: kfctl {shlex.join(words)}: {error.format_message()}")
+    assert problems == []
 
 
 def test_flags_without_a_command_exist() -> None:

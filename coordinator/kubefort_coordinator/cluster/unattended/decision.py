@@ -108,7 +108,7 @@ def _about_cluster(evidence: Evidence) -> Refusal | None:
         message = f"the coordinator may be cut off: it reaches only {evidence.connected} of {total} hosts"
         return Refusal("MayBeCutOff", message, f"check the network; {_by_hand(evidence)}")
     if evidence.quorum:
-        return Refusal("QuorumAtRisk", evidence.quorum, "run `kfctl etcd status`")
+        return Refusal("QuorumAtRisk", evidence.quorum, "run `kfctl doctor`")
     return None
 
 

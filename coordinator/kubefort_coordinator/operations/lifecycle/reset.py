@@ -294,7 +294,8 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     if split_endpoint(record.cluster.endpoint)[0] == host.address:
         raise Refused(
             f"cannot reset {host.name}: the other hosts use its address {host.address} as the API endpoint",
-            "set `vip` or another `endpoint` with `kfctl apply`, reset the other hosts first, or pass --force",
+            "set `vip` or another `endpoint` with `kfctl apply`, or reset the other hosts first; if the host is lost, "
+            f'run `kfctl reset {host.name} --force`, and then apply `endpoint: ""`',
         )
 
 

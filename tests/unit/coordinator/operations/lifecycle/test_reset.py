@@ -6,12 +6,16 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+from kubefort.errors import Refused
+from kubefort.model.operation import ApplyArguments, LoadBalancerArguments, ResetArguments
 from kubefort.model.spec import EtcdMembership
 from kubefort_coordinator.clients.etcd.client import Member
 from kubefort_coordinator.cluster import etcd_members, vip
 from kubefort_coordinator.engine.phase import DONE
-from kubefort_coordinator.operations.lifecycle.reset import RemoveEtcdMember
+from kubefort_coordinator.operations.apply.planner import plan
+from kubefort_coordinator.operations.lifecycle.reset import DeleteHost, RemoveEtcdMember, check
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 
@@ -52,5 +56,29 @@ async def test_leadership_moves_to_the_virtual_ip_holder(tmp_path: Path, monkeyp
         coordinator.etcd = lambda *_: etcd
         assert await etcd_members.prepare_stop(coordinator, coordinator.records.require_host("cp1")) == ""
         assert etcd.moves == [3]
+    finally:
+        await fleet.close()
+
+
+async def test_the_endpoint_can_leave_a_lost_host_in_the_way_that_the_refusal_names(tmp_path: Path) -> None:
+    fleet = Fleet(tmp_path, vip=False)
+    try:
+        coordinator = fleet.coordinator
+        fleet.tasks[-1].cancel()  # no host reports
+        for host in coordinator.records.hosts():
+            coordinator.publisher.update_host(host.name, joined=True)
+        cluster = msgspec.structs.replace(fleet.record.cluster, endpoint="192.0.2.1:6443")
+        coordinator.publisher.update_cluster(cluster=cluster)
+        coordinator.sessions.forget("cp1")
+        with pytest.raises(Refused) as refusal:
+            check(ResetArguments("cp1", successor="cp4"), coordinator)
+        assert "`kfctl reset cp1 --force`" in refusal.value.hint  # `kfctl node replace` has no --force
+
+        check(ResetArguments("cp1", force=True), coordinator)
+        await DeleteHost("cp1").run(coordinator)
+        file = b'{apiVersion: kubefort.dev/v1, kind: Cluster, endpoint: ""}'
+        ((_, step),) = plan(ApplyArguments("endpoint.yaml", file), coordinator).operations
+        assert isinstance(step, LoadBalancerArguments)
+        assert step.endpoint == "192.0.2.2:6443"
     finally:
         await fleet.close()
