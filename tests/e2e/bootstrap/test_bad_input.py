@@ -12,7 +12,6 @@ import pytest
 
 from tests.lab import Host, Lab, bundle
 from tests.lab.artifacts import CURRENT
-from tests.lab.shell import LabError
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.errors import FAILED, INTERRUPTED, UNREACHABLE, fails
@@ -271,5 +270,9 @@ def test_cluster_is_healthy_after_all_failures(operator: Operator) -> None:
 
 
 def test_member_of_another_cluster_cannot_join(two: Host, operator: Operator) -> None:
-    with pytest.raises(LabError, match="member of another cluster"):
-        two.run(*with_option(operator.token(), "--ca-cert-hash", "sha256:" + "1" * 64))
+    """The other coordinator is real, because a hash that no server has is refused for that reason."""
+    other = ("kubefort-coordinator", "--state-dir=/root/other")
+    ca_cert_hash = two.run(*other, "setup", f"--address={two.address}").strip()
+    command = with_option(with_option(operator.token(), "join", two.address), "--ca-cert-hash", ca_cert_hash)
+    with BackgroundCommand(two, *other, "run"):
+        fails(two, *command, "--wait=1m", says=("member of another cluster", "kfctl reset"))
