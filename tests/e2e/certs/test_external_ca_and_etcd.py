@@ -102,7 +102,8 @@ def test_upgrade_saves_snapshot_of_external_etcd(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW))
     operator.kfctl("upgrade", "apply", NEW)
     assert checks.kubelets(operator) == {NEW}
-    (snapshot,) = json.loads(operator.kfctl("etcd", "snapshot", "list", "--output=json"))
+    listed = json.loads(operator.kfctl("etcd", "snapshot", "list", "--output=json"))  # a scheduled one may be there too
+    (snapshot,) = (each for each in listed if each["name"].startswith("before-upgrade-"))
     assert snapshot["keys"] > 100
 
 

@@ -27,6 +27,7 @@ VERSION = CURRENT
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", VERSION, 2, 1, with_vip=False)
+    operator.settings["etcdSnapshots"] = {"intervalHours": 0}  # a scheduled snapshot would add journal entries
     operator.install()
     operator.first.put(bundle.ensure(VERSION), BUNDLE)
     operator.first.write(CLUSTER_FILE, operator.cluster_file())
