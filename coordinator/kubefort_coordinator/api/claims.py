@@ -88,7 +88,7 @@ def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -
     cluster = record.cluster
     owners = [(service_address(cluster, 1), "the kubernetes Service")]
     owners += [(each.address.partition("/")[0], "the virtual IP") for each in record.vips]
-    owners += [(each.address, each.name) for each in record.expected if each.address and not records.host(each.name)]
+    owners += [(each.address, each.name) for each in record.awaited if each.address and not records.host(each.name)]
     for other in records.similar_hosts(host.name, host.address, host.facts):
         owners += [(other.address, other.name), (second_address(cluster, other) or "", other.name)]
     for other in records.control_plane_hosts():  # etcd may still list the member there

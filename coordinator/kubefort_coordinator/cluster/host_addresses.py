@@ -150,7 +150,7 @@ def _conflicts(
 ) -> Iterator[str]:
     """Yield the addresses that belong to another host or to the API. They would end up in certificates and routes."""
     record, owners = coordinator.records.require_cluster(), dict[str, set[str]]()
-    claims = [(each.address, each.name) for each in record.expected if each.name not in after]
+    claims = [(each.address, each.name) for each in record.awaited if each.name not in after]
     claims += [(each.address, "the virtual IP") for each in record.other_vips]
     for host in after.values():
         claims += [(each or "", host.name) for each in (host.address, second_address(cluster, host))]

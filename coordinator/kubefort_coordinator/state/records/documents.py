@@ -267,6 +267,11 @@ class ClusterRecord(Document, frozen=True):
         """Return whether the hosts announce the virtual IPs over BGP. They all have the same mode."""
         return any(each.mode == "bgp" for each in self.vips)
 
+    @property
+    def awaited(self) -> tuple[HostEntry, ...]:
+        """Return the entries whose addresses are reserved: the expected hosts, until the bootstrap has ended."""
+        return () if self.bootstrapped else self.expected
+
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
         """Return the labels and taints that a host's node gets when it joins."""
         entry = self.entry(name)

@@ -221,6 +221,16 @@ async def test_no_host_enrols_with_an_address_that_etcd_may_still_list(running: 
         claims.check_addresses(coordinator.records.require_cluster(), new, coordinator.records)
 
 
+async def test_address_of_a_removed_host_is_free_although_the_bootstrap_listed_it(running: Running) -> None:
+    records = running.world.coordinator.records
+    record = records.require_cluster()
+    record = replace(record, expected=(*record.expected, replace(ENTRIES[3], name="gone", address="192.0.2.42")))
+    new = replace(records.require_host("w-1"), name="w-2", address="192.0.2.42")
+    claims.check_addresses(record, new, records)
+    with pytest.raises(Refused, match="gone"):
+        claims.check_addresses(replace(record, bootstrapped=False), new, records)
+
+
 async def test_subnet_mask_that_disagrees_with_the_control_plane_fails_preflight(running: Running) -> None:
     for network, is_wrong in ((OLD, False), ("192.0.0.0/16", False), ("192.0.2.4/30", True), (NEW, False)):
         await boot(running, "w-1", "192.0.2.4", network=network)
