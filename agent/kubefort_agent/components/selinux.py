@@ -11,7 +11,7 @@ from kubefort_agent.resources import Binary, Directory, Resource
 from kubefort_agent.resources.bundled_runtime import CniPlugin
 from kubefort_agent.resources.label import Label, LabelledDirectory
 
-INHERITED = (KUBERNETES, KUBELET, Path("/etc/cni"), Path("/opt/cni"))
+INHERITED = (KUBERNETES, KUBELET, Path("/etc/containerd"), Path("/etc/cni"), Path("/opt/cni"))
 """New files inherit their directory's label. Debian's policy lets kubelet and containerd use only the right one."""
 
 

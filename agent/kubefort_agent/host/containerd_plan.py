@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -81,6 +82,8 @@ async def validate(planned: Plan) -> None:
     if not planned.binary:
         return
     with tempfile.TemporaryDirectory(prefix="kubefort-containerd-") as directory:
+        if files.selinux_label(Path(directory)) and (label := files.selinux_label(Path(main).parent)):
+            os.setxattr(directory, files.SELINUX, label)  # a confined containerd cannot read temporary files
         copies = [f"{directory}/{number}.toml" for number in range(len(planned.wanted.documents))]
         for copy, document in zip(copies, planned.wanted.documents, strict=True):
             content = document.data | {"imports": copies[1:] if copy == copies[0] else []}

@@ -10,6 +10,7 @@ import pytest
 from tests.lab import Host, Lab, artifacts
 from tests.support.cluster import checks, kernel
 from tests.support.cluster.operator import Operator
+from tests.support.paths import REPOSITORY
 
 pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
 
@@ -20,6 +21,9 @@ DENIAL = re.compile(r"denied +(\{.*?\}).* scontext=\w+:\w+:(\w+).* tcontext=\w+:
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     vm = lab.create("vm1", "trixie+selinux", vm=True)
+    page = (REPOSITORY / "docs/tasks/install.md").read_text()
+    vm.write("/root/kubernetes-local.cil", page.partition("```cil\n")[2].partition("```")[0])
+    vm.run("semodule", "--install=/root/kubernetes-local.cil", timeout=300)
     operator = Operator.with_hosts(lab, "trixie", artifacts.CURRENT, 1, 0, with_vip=False)
     operator.workers.append(vm)
     operator.install()

@@ -1,4 +1,4 @@
-"""SELinux labels, with the real matchpathcon and real extended attributes. No test runs with a policy loaded."""
+"""SELinux labels, with the real matchpathcon and real extended attributes. tests/e2e/vm loads a policy."""
 
 from __future__ import annotations
 
