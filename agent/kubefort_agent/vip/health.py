@@ -13,6 +13,7 @@ import socket
 import ssl
 
 import msgspec
+from kubefort.model.text import is_number
 from kubefort.model.vip import HealthStatus, VipHealth
 
 from kubefort_agent.vip.realtime import log
@@ -266,11 +267,11 @@ def parse_response(data: bytes) -> tuple[int, str, bool] | None:
         return None
     lines = head.decode("latin-1").split("\r\n")
     parts = lines[0].split(" ", 2)
-    code = int(parts[1]) if len(parts) > 1 and parts[1].isdecimal() else 0
+    code = int(parts[1]) if len(parts) > 1 and is_number(parts[1]) else 0
     headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
     keep = headers.get("connection", "").lower() != "close" and parts[0] == "HTTP/1.1"
     length = headers.get("content-length", "")
-    if length.isdecimal():
+    if is_number(length):
         return (code, body.decode(errors="replace"), keep) if len(body) >= int(length) else None
     if "chunked" in headers.get("transfer-encoding", "").lower():
         return (code, body.decode(errors="replace"), keep) if body.endswith(b"0\r\n\r\n") else None

@@ -16,6 +16,7 @@ from kubefort.kubeadm.documents import seconds
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster, FlagValue, HostEntry, flag_values
+from kubefort.model.text import is_number
 
 
 class Rule(NamedTuple):
@@ -64,7 +65,7 @@ def _excludes(item: str) -> Rule:
 
 
 def _at_least(least: int) -> Rule:
-    return Rule(f"be at least {least}", lambda v: bool(v) and v[-1].isdecimal() and int(v[-1]) >= least)
+    return Rule(f"be at least {least}", lambda v: bool(v) and is_number(v[-1]) and int(v[-1]) >= least)
 
 
 _SET = Rule("be set", lambda v: bool(v and v[-1]))

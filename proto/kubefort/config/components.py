@@ -15,6 +15,7 @@ from kubefort.kubeadm.flags import ANY_ADDRESS, HOST_ADDRESS, LOOPBACKS, items
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.bounds import is_address
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, FlagValue, HostEntry, NodeCidrMaskSize, flag_values
+from kubefort.model.text import is_number
 
 Flags = Mapping[str, FlagValue]
 Finding = tuple[str, str]
@@ -210,7 +211,7 @@ def _etcd(cluster: Cluster) -> Iterator[Finding]:
     if (urls := settings.flag("listen-metrics-urls")) and not flags.local_metrics(urls):
         yield "listen-metrics-urls", "the health checks need a URL such as http://127.0.0.1:2381 or http://0.0.0.0:2381"
     heartbeat, election = settings.flag("heartbeat-interval", "100"), settings.flag("election-timeout", "1000")
-    if heartbeat.isdecimal() and election.isdecimal() and not 0 < 5 * int(heartbeat) <= int(election) <= 50_000:
+    if is_number(heartbeat) and is_number(election) and not 0 < 5 * int(heartbeat) <= int(election) <= 50_000:
         flag = "election-timeout" if settings.flag("election-timeout") else "heartbeat-interval"
         yield flag, f"election-timeout ({election}) must be at least 5 times heartbeat-interval, and at most 50000"
 

@@ -20,6 +20,7 @@ from kubefort.kubeadm.names import PORTS, PROXY
 from kubefort.kubeadm.proxy import MODES, proxy_mode, proxy_ports
 from kubefort.model.cluster import WORKER, Cluster, HostEntry, HostKubelet
 from kubefort.model.removed_flags import REMOVED_VALUES, in_version
+from kubefort.model.text import is_number
 from kubefort.model.versions import parse
 from kubefort.system.paths import MANIFESTS
 
@@ -271,14 +272,14 @@ def _proxy(cluster: Cluster) -> Iterator[Finding]:
     for field in ("bindAddress", "healthzBindAddress", "metricsBindAddress"):
         text = found.get(field) or "::"
         address, _, port = text.rpartition(":")
-        with_port = field != "bindAddress" and port.isdecimal() and 0 < int(port) < 65536
+        with_port = field != "bindAddress" and is_number(port) and 0 < int(port) < 65536
         if not (_is_address(text) or (with_port and _is_address(address.strip("[]")))):
             yield Finding(field, f'"{text}" is not an IP address' + ("" if field == "bindAddress" else " and port"))
     subnets = {"clusterCIDR": found.get("clusterCIDR", "").split(","), "ipvs": _get(found, "ipvs.excludeCIDRs")}
     subnets["nodePortAddresses"] = [each for each in found.get("nodePortAddresses", ()) if each != "primary"]
     for field, texts in subnets.items():
         for address, _, prefix in (each.partition("/") for each in texts or () if each):
-            if not (_is_address(address) and prefix.isdecimal()):
+            if not (_is_address(address) and is_number(prefix)):
                 yield Finding(field, f'"{address}" must be a subnet in CIDR notation')
     for section in ("iptables", "ipvs", "nftables"):
         shortest, period = (seconds(_get(found, f"{section}.{each}")) for each in ("minSyncPeriod", "syncPeriod"))

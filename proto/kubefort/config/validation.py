@@ -44,6 +44,7 @@ from kubefort.model.service_addresses import (
     parse_range,
     usable_addresses,
 )
+from kubefort.model.text import is_number
 from kubefort.model.versions import NEWEST, parse
 from kubefort.system import signatures
 
@@ -192,7 +193,7 @@ def _endpoint(endpoint: str) -> Iterator[Problem]:
     host, colon, port = endpoint.rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     literal = address(bare)
-    if not colon or not port.isdecimal() or not 0 < int(port) < 65536:
+    if not colon or not is_number(port) or not 0 < int(port) < 65536:
         yield Problem(
             "endpoint", f'"{endpoint}" must be host:port, for example {endpoint.strip(":") or "api.example"}:6443'
         )

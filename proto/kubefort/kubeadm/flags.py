@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.cluster import Cluster, ComponentSettings, FlagValue, flag_values
+from kubefort.model.text import is_number
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
 CLIENT_PORT, PEER_PORT, METRICS_PORT = PORTS["etcd"]
@@ -177,7 +178,7 @@ def health_listener(component: str, cluster: Cluster, address: str) -> Listener:
     if component == "kube-apiserver":
         return Listener(address, API_PORT)
     port, host = settings.flag("secure-port"), settings.flag("bind-address") or "127.0.0.1"
-    return Listener("" if host in ANY_ADDRESS else host, int(port) if port.isdecimal() else PORTS[component][0])
+    return Listener("" if host in ANY_ADDRESS else host, int(port) if is_number(port) else PORTS[component][0])
 
 
 def ports(component: str, cluster: Cluster) -> tuple[int, ...]:

@@ -16,6 +16,7 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import canonical, dns_address, host_port, pod_addresses
 from kubefort.kubeadm.documents import combined, merged, seconds
 from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, NodeCidrMaskSize, flag_values
+from kubefort.model.text import is_number
 from kubefort.model.versions import parse
 from kubefort.system.paths import MANIFESTS, PKI
 
@@ -46,7 +47,7 @@ def _boolean(text: str) -> bool:
 
 
 def _integer(text: str) -> object:
-    return int(text) if text.isdecimal() else text
+    return int(text) if is_number(text) else text
 
 
 def _pairs(text: str) -> dict[str, str]:

@@ -9,6 +9,7 @@ from kubefort.kubeadm.documents import merged
 from kubefort.kubeadm.kubelet import local_address
 from kubefort.kubeadm.names import PROXY_PORTS
 from kubefort.model.cluster import Cluster
+from kubefort.model.text import is_number
 from kubefort.model.versions import parse, rules
 
 MODES = ("iptables", "nftables", "ipvs", "none")
@@ -45,7 +46,7 @@ def proxy_address(cluster: Cluster, field: str) -> tuple[str, int]:
     """Return the address and port at which a host reaches the healthzBindAddress or metricsBindAddress."""
     text = str(cluster.kube_proxy.get(field) or "")
     address, _, port = text.rpartition(":") if text.count(":") == 1 or "]:" in text else (text, "", "")
-    return local_address(address.strip("[]")), int(port) if port.isdecimal() else _ADDRESSES[field]
+    return local_address(address.strip("[]")), int(port) if is_number(port) else _ADDRESSES[field]
 
 
 def proxy_healthz_url(cluster: Cluster) -> str:

@@ -7,13 +7,14 @@ from collections.abc import Iterable
 from math import ceil
 
 from kubefort.errors import InvalidInput
+from kubefort.model.text import is_number
 from kubefort.model.versions import NEWEST, Version, minor_only, parse, rules
 
 
 def sort_key(version: Version) -> tuple[int, int, bool, tuple[tuple[bool, int | str], ...]]:
     """Return a key that sorts v1.36.0-rc.2 before v1.36.0-rc.10 before v1.36.0 before v1.36.1."""
     parts = version.suffix.lstrip("-+").replace("+", ".").split(".") if version.suffix else []
-    key = tuple((False, int(part)) if part.isdecimal() else (True, part) for part in parts)
+    key = tuple((False, int(part)) if is_number(part) else (True, part) for part in parts)
     return version.minor, version.patch, not version.suffix.startswith("-"), key
 
 

@@ -58,3 +58,8 @@ def duration(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f}{unit}"
     return f"{max(0.0, seconds):.0f}s"
+
+
+def is_number(text: str) -> bool:
+    """Return whether `text` is a whole number of at most 18 ASCII digits. `int` refuses very long ones."""
+    return text.isascii() and text.isdecimal() and len(text) <= 18

@@ -38,7 +38,9 @@ PATCHES = {
 }
 """Minor version → its newest known patch, for use offline (the releases up to 2026-11-25)."""
 
-_VERSION = re.compile(r"v?(?P<major>\d+)\.(?P<minor>\d+)\.(?P<patch>\d+)(?P<suffix>[-+][0-9A-Za-z.+-]+)?")
+_VERSION = re.compile(
+    r"v?(?P<major>[0-9]{1,9})\.(?P<minor>[0-9]{1,9})\.(?P<patch>[0-9]{1,9})(?P<suffix>[-+][0-9A-Za-z.+-]+)?"
+)
 
 
 @dataclass(frozen=True, order=True)
@@ -259,7 +261,7 @@ def rules(version: Version) -> Rules:
 
 def image_version(reference: str) -> tuple[int, int, int] | None:
     """Return (3, 5, 16) for registry.k8s.io/etcd:3.5.16-0, or None if the reference has no such tag."""
-    tag = re.search(r":v?(\d+)\.(\d+)\.(\d+)", reference.partition("@")[0].rpartition("/")[2])
+    tag = re.search(r":v?([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", reference.partition("@")[0].rpartition("/")[2])
     return (int(tag[1]), int(tag[2]), int(tag[3])) if tag else None
 
 

@@ -155,3 +155,18 @@ def test_a_missing_or_empty_file_is_an_error(tmp_path: Path, content: str | None
         path.write_text(content)
     with pytest.raises(InvalidInput, match=r"cluster\.yaml"):
         loader.load(path)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'components: {kube-scheduler: {extraArgs: {secure-port: "N"}}}',
+        'components: {etcd: {extraArgs: {heartbeat-interval: "N", election-timeout: "N"}}}',
+        'components: {kubelet: {extraArgs: {max-pods: "N", healthz-port: "N", port: "N"}}}',
+        'kubeProxy: {metricsBindAddress: "0.0.0.0:N"}',
+        'endpoint: "api.example.com:N"',
+        'kubernetesVersion: "v1.N.0"',
+    ],
+)
+def test_a_number_too_long_for_python_is_handled_like_a_word(setting: str) -> None:
+    assert len(errors(setting.replace("N", "9" * 5000))) == len(errors(setting.replace("N", "many")))
