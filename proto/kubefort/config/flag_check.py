@@ -29,7 +29,7 @@ from kubefort.system.process import CommandFailed, run
 _BOOLEAN = r"[01tTfF]|true|True|TRUE|false|False|FALSE"
 _VALUES = {
     "bool": (_BOOLEAN, "true or false"),
-    "int": (r"[-+]?(\d[\d_]*|0[xob][\da-fA-F_]+)", "an integer"),
+    "int": (r"[-+]?(\d[\d_]{0,31}|0[xob][\da-fA-F_]{1,80})", "an integer"),
     "float": (r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", "a number"),
     "duration": (r"[-+]?(0|((\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h))+)", "a duration such as 90s or 24h"),
 }
