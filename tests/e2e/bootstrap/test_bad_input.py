@@ -248,7 +248,7 @@ def test_join_fixes_host_settings_and_survives_interruptions(one: Host, two: Hos
 
 def test_swap_enabled_at_runtime_is_turned_off(two: Host, operator: Operator) -> None:
     """Swap is global to the machine that the lab hosts share, so it must not outlive the test."""
-    assert "/proc/swaps" not in two.read("/proc/mounts"), "this test needs a machine without swap"
+    assert "/proc/swaps" not in two.run("mount"), "this test needs a machine without swap"
     file = "/var/lib/swapfile"
     two.run("fallocate", "--length=16M", file)
     two.run("chmod", "600", file)

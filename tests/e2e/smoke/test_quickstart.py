@@ -83,7 +83,7 @@ def test_drift_is_corrected_and_reported(operator: Operator) -> None:
     host.run("rm", manifest)
     host.run("sysctl", "-w", "net.ipv4.ip_forward=0")
     operator.retry("the manifest is back", lambda: host.read(manifest) == before, 60)
-    operator.retry("ip_forward is back", lambda: host.read("/proc/sys/net/ipv4/ip_forward").strip() == "1", 60)
+    operator.retry("ip_forward is back", lambda: host.run("sysctl", "-n", "net.ipv4.ip_forward").strip() == "1", 60)
     operator.retry(
         "an event names the manifest", lambda: "kube-scheduler.yaml" in operator.first.run("kfctl", "events"), 60
     )
