@@ -58,7 +58,9 @@ class Overviews:
             rows = self._view.rows(answers)
         if health is not None:
             health = self._checker.with_reconnected(health, rows, answers)
-        overview, remaining = self._build(rows, query, answers, health, PAGE_BYTES)
+        # Without an etcd quorum, the check takes longer than PROBE_MAX_AGE_S, and that is when the probe matters.
+        probed = probe.result() if probe is not None and probe.done() else None
+        overview, remaining = self._build(rows, query, answers, health, PAGE_BYTES, probed)
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
 
     def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
@@ -88,8 +90,9 @@ class Overviews:
         answers: Mapping[str, HostHealth],
         health: ClusterHealth | None,
         page_bytes: float,
+        probed: frozenset[str] | None = None,
     ) -> tuple[Overview, list[str]]:
-        unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else None
+        unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else probed
 
         def host(name: str) -> HostOverview:
             seen = self._view.host(name, answers.get(name))

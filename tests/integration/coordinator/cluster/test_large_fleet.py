@@ -125,6 +125,15 @@ async def test_the_same_problem_on_many_hosts_is_one_finding_whatever_is_selecte
     assert len(status.page(overview).splitlines()) < 40
 
 
+async def test_a_host_stays_unreachable_however_long_the_check_takes(
+    large: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(overview_api, "is_reachable", lambda _: asyncio.sleep(0, False))
+    monkeypatch.setattr(overview_api, "PROBE_MAX_AGE_S", 0.0)
+    large.coordinator.sessions.disconnected("h-1")
+    assert await large.found(thorough=True) == [("HostUnreachable", "error", 1)]
+
+
 async def test_hosts_that_are_not_asked_are_judged_by_their_own_check(large: Fleet) -> None:
     for name in large.names[30:]:
         large.report(name, DNS)
