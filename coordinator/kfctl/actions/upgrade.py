@@ -22,6 +22,7 @@ from kubefort.model.operation import (
     UpgradeArguments,
 )
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.text import printable_lines
 from kubefort.model.versions import Version, parse
 from msgspec.structs import replace
 
@@ -342,4 +343,4 @@ def tree(operation: OperationState, now: float) -> str:
     lines += [f"  {SYMBOLS['pending']} {operation.later_phases} later phases"] if operation.later_phases else []
     lines += [f"{operation.error}"] if operation.error else []
     lines += [f"{operation.hint}"] if operation.hint and operation.status != "succeeded" else []
-    return "\n".join(lines)
+    return printable_lines("\n".join(lines))

@@ -10,6 +10,7 @@ import msgspec
 from kubefort.model.document import Document, encode
 from kubefort.model.operation import PhaseState
 from kubefort.model.phases import with_phases
+from kubefort.model.text import printable_lines
 
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.state.records import OperationRecord, Records
@@ -118,7 +119,9 @@ def prune(records: Records) -> None:
 
 def of_phases(phases: Iterable[Phase]) -> tuple[PhaseState, ...]:
     """Return phases in the form in which they are journalled before they start."""
-    return tuple(PhaseState(p.name, p.title, host=p.host, batch=() if p.host else p.batch) for p in phases)
+    return tuple(
+        PhaseState(p.name, printable_lines(p.title), host=p.host, batch=() if p.host else p.batch) for p in phases
+    )
 
 
 def update_phase(records: Records, id: str, position: int, **changes: object) -> None:

@@ -12,6 +12,7 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.model.document import Document, encode
 from kubefort.model.operation import OperationState, PhaseState, Plan
+from kubefort.model.text import printable_lines
 
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine import journal, queue
@@ -115,7 +116,7 @@ def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coor
     last = msgspec.structs.replace(records.require_operation(first), request=request)
     records.put_operation(last)
     for name, step in later:
-        id, title = journal.new_id(records, name), runner.kind(name).title(step)
+        id, title = journal.new_id(records, name), printable_lines(runner.kind(name).title(step))
         journal.update(records, last, next=id)
         state = OperationState(
             id, name, title, "queued", (), created=coordinator.clock(), requested_by=requested_by, after=last.state.id

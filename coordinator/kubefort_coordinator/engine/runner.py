@@ -13,6 +13,7 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
 from kubefort.model.document import Document
 from kubefort.model.operation import OperationState
+from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within
 
@@ -94,7 +95,7 @@ class Runner:
         state = OperationState(
             id=journal.new_id(self._records, kind_name),
             kind=kind_name,
-            title=kind.title(arguments),
+            title=printable_lines(kind.title(arguments)),
             status="running",
             phases=(),
             created=self._coordinator.clock(),
@@ -394,8 +395,8 @@ class Runner:
             msgspec.structs.replace(phase, status="failed", ended=now) if phase.status == "running" else phase
             for phase in record.state.phases
         )
-        hint = error.hint or journal.resume_hint(id)
-        self._end(record, status=status, phases=phases, error=error.message, hint=hint)
+        hint = printable_lines(error.hint) or journal.resume_hint(id)
+        self._end(record, status=status, phases=phases, error=printable_lines(error.message), hint=hint)
         self._coordinator.events.record(
             "", f"Operation{status.capitalize()}", f"{record.state.title}: {error.message}", warning=True
         )

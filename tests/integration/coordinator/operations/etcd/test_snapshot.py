@@ -126,3 +126,10 @@ async def test_snapshots_are_replicated_to_every_control_plane_host(
     state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)
     assert (state.status, "is missing" in state.error) == ("failed", True)
     assert scheduler.snapshot_due(coordinator)
+
+
+async def test_argument_of_one_operator_cannot_control_the_terminal_of_another(running: Running) -> None:
+    await running.bootstrap()
+    state = await running.end((await running.start("etcd-snapshot", SnapshotArguments(file="/\x1b[2J"))).id)
+    assert "\\x1b[2J" in state.error
+    assert "".join((state.title, state.error, *(each.title for each in state.phases))).isprintable()
