@@ -14,7 +14,7 @@ import pytest
 import yaml
 from kubefort.model.versions import DEFAULT
 
-from tests.lab import Lab
+from tests.lab import Lab, network
 from tests.support.cluster import checks
 from tests.support.cluster.bare_host import PURGE
 from tests.support.cluster.operator import ADMIN, CLUSTER_FILE, Operator
@@ -39,6 +39,7 @@ def operator(request: pytest.FixtureRequest) -> Iterator[Operator]:
     with Lab("internet") as lab:
         first, *workers = lab.create_all(dict.fromkeys(("cp1", "w1", "w2"), "trixie"))
         operator = Operator(lab, "trixie", DEFAULT, [first], workers, f"{first.address.rpartition('.')[0]}.250")
+        network.set_isolated(lab.name, False)
         for host in operator.hosts:
             host.run("sh", "-ec", PURGE, timeout=120)
             host.write("/etc/resolv.conf", resolvers.read_text())

@@ -48,10 +48,23 @@ def create(lab: str, subnet: str, rack: int = 0) -> None:
         *(f"--opt=com.docker.network.bridge.{option}" for option in options),
         network_name(lab, rack),
     )
+    set_isolated(lab, True)
 
 
 def remove(lab: str, rack: int = 0) -> None:
     run_coded("docker", "network", "rm", network_name(lab, rack), check=False)
+    if not rack:
+        set_isolated(lab, False)
+
+
+def set_isolated(lab: str, isolated: bool) -> None:
+    """Reject or forward the hosts' packets that would leave this machine by a default route.
+
+    A packet for a Service address takes that way until kube-proxy runs, and the machine's own network may answer it.
+    """
+    uplinks = {route["dev"] for route in _routes() if isolated and route["dst"] == "default" and "dev" in route}
+    rules = [f'iifname "kflab-*" oifname "{uplink}" reject with icmpx no-route' for uplink in uplinks]
+    _set_forward_rules("inet", lab, rules)
 
 
 def cable(pid: int) -> str:
@@ -71,8 +84,12 @@ def set_cable(veth: str, plugged: bool) -> None:
 
 def set_partitions(lab: str, pairs: Iterable[tuple[str, str]]) -> None:
     """Drop all frames between these pairs of cables in both directions, replacing earlier partitions."""
-    table = f"bridge kubefort_lab_{lab.replace('-', '_')}"
     rules = [f"iifname {a} oifname {b} drop" for pair in pairs for a, b in (pair, pair[::-1])]
+    _set_forward_rules("bridge", lab, rules)
+
+
+def _set_forward_rules(family: str, lab: str, rules: list[str]) -> None:
+    table = f"{family} kubefort_lab_{lab.replace('-', '_')}"
     lines = [f"table {table} {{", "chain forward {", "type filter hook forward priority 0;", *rules, "}", "}"]
     script = "\n".join([f"table {table}", f"delete table {table}", *(lines if rules else [])])
     run("nft", "-f", "-", stdin=f"{script}\n".encode())

@@ -41,6 +41,11 @@ def test_each_host_has_its_own_name_machine_id_and_address(one: Host, two: Host)
     assert one.address in one.run("ip", "-4", "addr", "show", "eth0")
 
 
+def test_the_gateway_keeps_packets_on_this_machine(one: Host) -> None:
+    gateway = f"{one.address.rpartition('.')[0]}.1"
+    assert f"From {gateway} " in one.run("ping", "-c1", "-W5", "198.51.100.1", check=False)
+
+
 def test_commands_run_inside_and_fail_with_their_output(one: Host) -> None:
     with pytest.raises(CommandError, match="No such file") as failed:
         one.run("cat", "/nowhere")

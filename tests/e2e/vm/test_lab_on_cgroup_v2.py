@@ -44,6 +44,7 @@ def test_a_container_host_boots_and_runs_a_pod(lab: Lab, tmp_path: Path) -> None
 
     # Route between the two labs, without Docker's address translation.
     vm.run("sh", "-ec", "iptables -I DOCKER-USER -j ACCEPT; iptables -t nat -I POSTROUTING -j ACCEPT")
+    vm.run("nft", "delete", "table", "inet", "kubefort_lab_inner")
     operator.first.run("ip", "route", "add", f"{address.rpartition('.')[0]}.0/24", "via", vm.address)
     vm.put(package(), f"/proc/{pid}/root/root/kubefort.deb")
     on_host("dpkg", "--install", "/root/kubefort.deb", timeout=180)
