@@ -8,6 +8,7 @@ import re
 from typing import Any
 
 import pytest
+from kubefort.model.health import Reason
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
@@ -86,6 +87,12 @@ def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source
     pods = checks.echo_pods(operator)
     lost = operator.control_planes[1:]
     lab.cut_power(*lost)
+    doctor = ("kfctl", "doctor", "-o", "json")
+    operator.retry(
+        "doctor names the lost quorum",
+        lambda: Reason.ETCD_QUORUM_LOST.value in operator.first.run(*doctor, check=False, timeout=120),
+        180,
+    )
     with operator.steps.step(f"kfctl etcd restore {source}"):
         operator.first.run("kfctl", "etcd", "restore", source, "--yes", timeout=900)
     assert config_maps(operator) == ({"saved"} if source == SNAPSHOT else before)
