@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model.etcd_operation import (
     DeleteSnapshotArguments,
     FetchSnapshotArguments,
@@ -29,6 +29,8 @@ def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
     """Raise Refused or InvalidInput if there is no cluster, no tool to verify a snapshot, or the name is invalid."""
     coordinator.records.require_bootstrapped_cluster()
     snapshots.restore_tool(coordinator)
+    if "\0" in arguments.file:
+        raise InvalidInput(f"the file name {arguments.file!r} has a null byte", "specify the file's path")
     if arguments.name and arguments.file:  # the name may be that of the same snapshot
         snapshots.check_syntax(arguments.name)
     elif arguments.name:

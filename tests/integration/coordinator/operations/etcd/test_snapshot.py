@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import grpc.aio
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster, EtcdSnapshots
@@ -133,3 +134,5 @@ async def test_argument_of_one_operator_cannot_control_the_terminal_of_another(r
     state = await running.end((await running.start("etcd-snapshot", SnapshotArguments(file="/\x1b[2J"))).id)
     assert "\\x1b[2J" in state.error
     assert "".join((state.title, state.error, *(each.title for each in state.phases))).isprintable()
+    with pytest.raises(grpc.aio.AioRpcError, match="null byte"):
+        await running.start("etcd-snapshot", SnapshotArguments(file="/\0"))
