@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -205,13 +206,16 @@ class EtcdClient:
         return int(response.header.revision)
 
     async def compact(self, timeout: float) -> None:
-        """Compact the key history up to the current revision, and wait until the space is freed."""
+        """Compact the key history up to the current revision, and wait until each member that responds has done it."""
         request = rpc_pb2.CompactionRequest(revision=await self.revision(), physical=True)
         try:
             await self._call_any(lambda channel: rpc_pb2_grpc.KVStub(channel).Compact(request, timeout=timeout))
         except KubefortError as error:
             if _COMPACTED not in error.message:
                 raise
+        for endpoint in self.endpoints:  # a member refuses the repeated request, but only when its own work is done
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                await rpc_pb2_grpc.KVStub(self._channel(endpoint)).Compact(request, timeout=timeout)
 
     async def defragment(self, endpoint: str, timeout: float) -> None:
         """Defragment one member's database. The member serves no requests meanwhile."""
