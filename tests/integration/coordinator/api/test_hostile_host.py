@@ -117,7 +117,8 @@ async def test_only_a_bound_token_takes_the_name_of_a_node_that_is_being_adopted
 async def test_host_cannot_claim_the_address_of_the_api_or_another_host(world: World) -> None:
     cluster = msgspec.structs.replace(CLUSTER.cluster, vip=VirtualIP("192.0.2.100/24"))
     expected = (HostEntry("w-9", "worker", "192.0.2.9"),)
-    world.coordinator.records.put_cluster(msgspec.structs.replace(CLUSTER, cluster=cluster, expected=expected))
+    record = msgspec.structs.replace(CLUSTER, cluster=cluster, expected=expected, bootstrapped=False)
+    world.coordinator.records.put_cluster(record)
     token = await world.token("worker")
     for address in ("192.0.2.100", "10.96.0.1", "192.0.2.9"):
         await error_of(world.host("w-1", address=address).enrol(token))
