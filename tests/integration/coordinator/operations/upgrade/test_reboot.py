@@ -230,7 +230,8 @@ async def test_a_coordinator_that_dies_at_every_write_reboots_each_host_once(run
     hosts = await machines(running, SMALL[:2])
     killer, world = Killer(), running.world
     world.patch = killer.patch(running.fakes, hosts=True)
-    state = await running.start("reboot", RebootArguments(hosts=("cp-1",), update=True, gate=GateSettings(0.0)))
+    # Not over RPC: the operation would run ahead of the killer while the answer travels.
+    state = world.server.runner.begin("reboot", RebootArguments(hosts=("cp-1",), update=True, gate=GateSettings(0.0)))
     killer.install(world.coordinator)
     killer.install_for_hosts(world.coordinator)
     assert (await live_through(world, state.id)).status == "succeeded"
