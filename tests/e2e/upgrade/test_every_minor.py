@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 
 import pytest
 
@@ -12,6 +13,8 @@ from tests.support.cluster.operator import Operator
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
+# By its path, because kubectl's discovery cache can still name policy/v1beta1, which v1.25 no longer serves.
+BUDGET = f"/apis/policy/v1/namespaces/default/poddisruptionbudgets/{web.NAME}"
 NEWEST_PATCHES = {artifacts.minor(version): version for version in artifacts.PACKAGED}.values()
 RUNS = [
     [version for _, version in run]
@@ -30,7 +33,7 @@ def test_a_workload_survives_every_upgrade(lab: Lab, versions: list[str]) -> Non
         operator.add_bundle(bundle.ensure(version))
         operator.kfctl("upgrade", "apply", version, timeout=900)
         assert checks.kubelets(operator) == {version}
-        assert operator.get("poddisruptionbudget", web.NAME)["spec"]["minAvailable"] == 2
+        assert json.loads(operator.kubectl("get", "--raw", BUDGET))["spec"]["minAvailable"] == 2
         operator.kubectl("rollout", "status", f"deployment/{web.NAME}", "--timeout=120s", timeout=150)
         checks.healthy(operator)
         checks.pod_network_works(operator)
