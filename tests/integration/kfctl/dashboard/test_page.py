@@ -19,7 +19,7 @@ from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.overview import Overview
 from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, Condition, Event
 from msgspec.structs import replace
-from playwright.async_api import Browser
+from playwright.async_api import Browser, expect
 
 from tests.support.kfctl.dashboard import NOW, PLANES, FakeFleet, Tab, chromium, healthy_fleet, member
 from tests.support.kfctl.fake_coordinator import Running
@@ -80,7 +80,7 @@ async def test_5000_hosts_by_keyboard(browser: Browser, tmp_path: Path) -> None:
         async with dashboard(browser, running, tmp_path) as (tab, _):
             page, keys = tab.page, tab.page.keyboard
             await tab.verdict("unhealthy")
-            assert await page.locator(".states a").all_text_contents() == ["1 Unreachable", "4,999 Ready"]
+            await expect(page.locator(".states a")).to_have_text(["1 Unreachable", "4,999 Ready"], timeout=60_000)
             await screenshot(tab, "overview")
             await keys.press("2")
             await tab.shows(".pager")
