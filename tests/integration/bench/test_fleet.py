@@ -12,7 +12,8 @@ import pytest
 from tests.support.pdeathsig import MORTAL
 
 
-@pytest.mark.parametrize(("store", "hosts"), [pytest.param("sqlite", 200, marks=pytest.mark.slow), ("etcd", 20)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("store", "hosts"), [("sqlite", 200), ("etcd", 20)])
 def test_a_fleet_connects_reconnects_upgrades_and_takes_a_setting(store: str, hosts: int) -> None:
     settings = {"BENCH_HOSTS": str(hosts), "BENCH_STORES": store, "BENCH_REST_S": "1"}
     argv = [*MORTAL, sys.executable, "-m", "tests.bench.fleet"]
