@@ -146,7 +146,7 @@ integration: $(READY) apt-test ## Run the integration tests, with real binaries 
 	$(PYTEST) --timeout 300 tests/integration -m "alone and not slow"
 
 .PHONY: test
-test: $(READY) ## Run lint, unit and integration (root, about 13 minutes)
+test: $(READY) ## Run lint, unit and integration (root, about 15 minutes)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test  # apt runs while mypy does
 	@$(MAKE) --no-print-directory unit integration
 
