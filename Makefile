@@ -48,7 +48,7 @@ apt-test: apt-unit
 	@sh packaging/apt-needs ip=iproute2 keepalived=keepalived openssl=openssl nft=nftables arping=iputils-arping iptables=iptables \
 		haproxy=haproxy nginx=nginx-light /usr/lib/nginx/modules/ngx_stream_module.so=libnginx-mod-stream \
 		matchpathcon=selinux-utils docker-registry=docker-registry sysctl=procps chromium=chromium socat=socat \
-		bird=bird2 dbus-daemon=dbus vtysh=frr ipmi_sim=openipmi
+		bird=bird2 dbus-daemon=dbus vtysh=frr ipmi_sim=openipmi /usr/lib/$$(uname -m)-linux-gnu/libatomic.so.1=libatomic1
 
 ## Build
 
