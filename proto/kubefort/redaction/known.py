@@ -23,7 +23,7 @@ one character at a time.
 """
 SHORTEST = 4
 
-_WORDS = re.compile(r"(?:k8s|v\d++(?:alpha\d|beta\d|(?:\.\d++)*+)|[A-Z]?[a-z]++|[-./_:])++")
+_WORDS = re.compile(r"(?>k8s|v\d++(?:alpha\d|beta\d|(?>\.\d++)*+)|[A-Z]?[a-z]++|[-./_:])++")
 _ENCODED = frozenset(string.ascii_letters + string.digits + "+/")
 _ENUMERATIONS = frozenset({"status", "role", "stage", "state", "kind", "source", "severity", "effect", "outcome"})
 _GO_ESCAPES = {ord(each): f"\\u{ord(each):04x}" for each in "<>&"}

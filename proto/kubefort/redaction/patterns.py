@@ -14,11 +14,11 @@ NAME = (
 """The end of the name of a field, flag or variable that holds a secret."""
 
 _VALUE = (
-    r"""(?:\\++"(?P<escaped>(?:[^\\\n]|\\(?!"))*+)|"(?P<double>(?:[^"\\\n]|\\.)*+)"""
+    r"""(?:\\++"(?P<escaped>(?>[^\\\n]|\\(?!"))*+)|"(?P<double>(?>[^"\\\n]|\\.)*+)"""
     r"""|'(?P<single>[^'\n]*+)|(?P<bare>[^\s"]++))"""
 )
 _HARMLESS = re.compile(
-    r"(?:(?:/[a-z][a-z0-9_.-]*+)++|true|false|null|<?nil>?|\{\}?|\[\]?|[|>][-+]?|\(hidden\))?[,;)}\]]*"
+    r"(?:(?>/[a-z][a-z0-9_.-]*+)++|true|false|null|<?nil>?|\{\}?|\[\]?|[|>][-+]?|\(hidden\))?[,;)}\]]*"
 )
 _NAMED = re.compile(
     rf"""(?P<name>{NAME})(?:\\*+["'])?[ \t]*+(?P<sign>[=:]|%3[AD])[ \t]*+{_VALUE}""", re.IGNORECASE | re.MULTILINE
@@ -43,7 +43,7 @@ _FORMS = tuple(
     for each in (
         r"""(?i:authorization|cookie)(?:\\*+["'])?(?::|=(?!\[?\w+,))[ \t\[]*+(?:\\*+["'])?([^"'\\\n]++)""",
         r"(?:[Bb]earer|Basic)(?: |%20)(?![a-z]++\b)([\w.+/=~%-]{8,})",
-        r"://([^/\s@\"]++(?:@[^/\s@\"]++(?=@))*+)@",
+        r"://([^/\s@\"]++(?>@[^/\s@\"]++(?=@))*+)@",
         r"://[^/\s:@\"\[]{1,100}+:(?!\d++/)([^\s@\"]{1,200}+)@",  # a password with a slash
         r""":\\?["']([^"'\n]{1,200}+)["']@""",  # a quoted password before a host
         r"""(?i:proxy)=["']?([^\s:@/"]{1,200}+)@""",  # a token instead of a user and a password
@@ -54,11 +54,11 @@ _FORMS = tuple(
         r"EnvVar\{Name:[^,\n]{0,200},Value:([^\n]*?)(?:,ValueFrom:|$)",  # as the kubelet logs a container
         r"\{Name:\S{1,200}+ Value:([^\n]*?)(?: ValueFrom:|$)",
         r"HTTPHeader\{Name:[^,\n]{0,200},Value:([^\n]*?)(?:,\}|$)",  # of a probe
-        r"(?:cmd=|with command |Command:|Args:)\[((?:[^\]\n]|\](?![ ,}\"]|$))++)",  # of a container or a probe
+        r"(?:cmd=|with command |Command:|Args:)\[((?>[^\]\n]|\](?![ ,}\"]|$))++)",  # of a container or a probe
         r"^[-+ \t]++value: ([^\n]++)",
-        r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----((?:(?!-----)[\s\S]){1,12000}+)(?=-----END)",
+        r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,6}-----((?>(?!-----)[\s\S]){1,12000}+)(?=-----END)",
         # A key that is cut off has no end, or no start. Its full lines are base64.
-        r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----((?:(?!-----END)[^\n])++)",
+        r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----((?>(?!-----END)[^\n])++)",
         r"(?<![A-Za-z0-9+/=])([A-Za-z0-9+/=]++)(?=(?:\s|\\++n)[-+ ]{0,8}?-----END [A-Z ]{0,20}PRIVATE KEY)",
     )
 )

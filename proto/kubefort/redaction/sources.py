@@ -30,9 +30,9 @@ _OPAQUE_SETTINGS = frozenset({"extraArgs", "extraEnvs", "kubeletExtraArgs", "fla
 """Settings in which even a value that looks like a name counts as a secret."""
 
 _SECRET_NAME = re.compile(rf"{patterns.NAME}$", re.IGNORECASE)
-_PATH = r"(?:/[a-z][a-z0-9_.-]*+)++/?"
+_PATH = r"(?>/[a-z][a-z0-9_.-]*+)++/?"
 _ORDINARY = re.compile(
-    rf"[A-Za-z]{{1,7}}|(?:[\d.]{{1,7}}+[a-zA-Z%]{{0,2}}+){{1,3}}(?<![\d]{{8}})|{_PATH}|(?:\w++=(?:true|false),?)++"
+    rf"[A-Za-z]{{1,7}}|(?:[\d.]{{1,7}}+[a-zA-Z%]{{0,2}}+){{1,3}}(?<![\d]{{8}})|{_PATH}|(?>\w++=(?:true|false),?)++"
     r"|(?:https?://)?(?:\d++(?:\.\d++){3}|\[?[\da-f]*+:[\da-f]*+:[\da-f:]*+\]?)(?:[:/]\d++)?|stored:\w++"
 )
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----([^-]+)")
