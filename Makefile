@@ -191,7 +191,7 @@ soak: deb ## Cut power at random under write load (root); variables: CUTS (30), 
 
 .PHONY: results
 results: $(READY) ## Show the record of the slow suites; fail unless everything has passed on this code or has a reason
-	@$(PYTHON) -m tests.tools.record status
+	@$(PYTHON) -m tests.tools.record status --candidate="$(CANDIDATE)"
 
 .PHONY: bench
 bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## Run all benchmarks in sequence (root)

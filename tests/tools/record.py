@@ -198,24 +198,36 @@ def run(top: Path, chosen: Sequence[Entry], again: bool = False, minutes: float 
     return 1 if failed else 0
 
 
-def status(top: Path) -> int:
-    """Print each entry's state, and return 0 if all have passed on this code or cannot run."""
+def status(top: Path, candidate: str = "") -> int:
+    """Print each entry's state, and return 0 if all have passed on this code or cannot run.
+
+    With a `candidate` commit, an unchanged entry may also have passed on that commit or a later one. The changes to the
+    product since then are printed, because only a person can judge which entries they affect.
+    """
+    since = git(top, "rev-list", "--ancestry-path", f"{candidate}..").split() if candidate else []
+    if candidate:
+        since.append(git(top, "rev-parse", f"{candidate}^{{commit}}"))
     record, counts = load(top), collections.Counter[str]()
     for entry in entries(top):
         result = record.get(entry.path)
         now = state(result, digest(top, entry))
+        if result and now == "passed on older code" and any(each.startswith(result.commit) for each in since):
+            now = now if git(top, "diff", "--name-only", result.commit, "--", entry.path) else "passed before a fix"
         counts[now] += 1
         details = f"{result.date} {result.commit} {result.seconds:5} s  {result.reason}" if result else ""
         print(f"{now:21}{entry.path:60}{details}".rstrip())
+    if candidate:
+        print(git(top, "log", "--format=Fix since the candidate: %h %s", f"{candidate}..", "--", *PRODUCT))
     print(", ".join(f"{count} {name}" for name, count in sorted(counts.items())))
-    return 0 if counts.keys() <= {"passed", "cannot run"} else 1
+    return 0 if counts.keys() <= {"passed", "passed before a fix", "cannot run"} else 1
 
 
 def main() -> int:
     known = entries(REPOSITORY)
     parser = argparse.ArgumentParser(prog="python -m tests.tools.record", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("status", help="show every entry's state")
+    showing = commands.add_parser("status", help="show every entry's state")
+    showing.add_argument("--candidate", default="", help="also accept what passed on this commit or a later one")
     running = commands.add_parser("run", help="run a suite; use its make target, which builds the package first")
     running.add_argument("suite", choices=sorted({entry.suite for entry in known}))
     running.add_argument("paths", nargs="*", type=Path, help="run only these entries, or those in these directories")
@@ -226,7 +238,7 @@ def main() -> int:
     excusing.add_argument("reason")
     options = parser.parse_args()
     if options.command == "status":
-        return status(REPOSITORY)
+        return status(REPOSITORY, options.candidate)
     if options.command == "cannot-run":
         if not options.reason.strip():
             parser.error("the reason is empty")

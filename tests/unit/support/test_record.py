@@ -121,6 +121,23 @@ def test_a_run_that_hangs_fails(top: Path) -> None:
     assert states(top) == ["failed", "never run"]
 
 
+@pytest.mark.parametrize(
+    ("candidate", "changed", "code"), [("HEAD~2", "a.md", 0), ("HEAD~1", "a.md", 1), ("HEAD~2", A, 1)]
+)
+def test_an_unchanged_entry_counts_if_it_passed_since_the_candidate(
+    top: Path, candidate: str, changed: str, code: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    commit(top, {"tests/fuzz/a.py": "", "tests/tools/soak.py": ""})
+    for each in record.entries(top):
+        passed = record.Result("passed", record.git(top, "rev-parse", "HEAD")[:12], record.digest(top, each), "d")
+        record.save(top, each, passed)
+    commit(top, {changed: "# changed\n"})
+    commit(top, {"agent/a.py": ""})
+    assert record.status(top) == 1
+    assert record.status(top, candidate) == code
+    assert capsys.readouterr().out.count("Fix since the candidate") == 1
+
+
 def test_the_status_fails_until_every_entry_has_passed_or_has_a_reason(top: Path) -> None:
     commit(top, {"tests/fuzz/a.py": "", "tests/tools/soak.py": ""})
     for path in (A, "tests/fuzz", "tests/tools/soak.py"):
