@@ -168,7 +168,8 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
             sslobj: Any = secured._sslobj  # type: ignore[attr-defined]  # public from Python 3.13 on
             chain = [bytes(ssl.PEM_cert_to_DER_cert(each.public_bytes())) for each in sslobj.get_unverified_chain()]
     except (OSError, ValueError) as error:
-        dropped = plain is not None and isinstance(error, (TimeoutError, ConnectionError, ssl.SSLEOFError))
+        closed = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+        dropped = plain is not None and isinstance(error, (TimeoutError, *closed))
         raise (NoHandshake if dropped else Unavailable)(
             f"cannot connect to {address}: {describe(error)}",
             "check the address, and run `systemctl status kubefort-coordinator` on that host",

@@ -240,15 +240,24 @@ async def test_hundred_joins_from_one_address_all_succeed(serve: Serve) -> None:
         assert len(world.coordinator.records.hosts()) == 104
 
 
-async def test_join_retries_a_dropped_connection_but_not_a_closed_port() -> None:
+@pytest.mark.parametrize(
+    "answer", [None, b"", b"\x15\3\3\0\2\1\0"], ids=["at once", "after the hello", "with an alert"]
+)
+async def test_join_retries_a_dropped_connection_but_not_a_closed_port(answer: bytes | None) -> None:
     attempts = 0
+
+    async def drop(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if answer is not None:
+            await reader.read(1 << 16)
+            writer.write(answer)
+        writer.close()
 
     async def fetch(port: int) -> str:
         nonlocal attempts
         attempts += 1
         return "ca" if attempts == 2 else await asyncio.to_thread(identity.fetch_ca, f"127.0.0.1:{port}", "sha256:0")
 
-    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1") as busy:
+    async with await asyncio.start_server(drop, "127.0.0.1") as busy:
         port = busy.sockets[0].getsockname()[1]
         assert await enrolment._while_busy(lambda: fetch(port)) == "ca"
     with pytest.raises(Unavailable):
