@@ -1,7 +1,8 @@
 """Wait for static pods to start, and stop them even if kubelet misses the removal of the manifest.
 
 After it starts, kubelet skips all deletions until it has reached an API server (pkg/kubelet, deletePod: "sources aren't
-ready yet"). Seen with v1.35.6: such a pod keeps running and prevents its replacement from starting.
+ready yet"). Such a pod prevents its replacement from starting, even if its container has exited. If the replacement is
+etcd or the API server, kubelet then never reaches an API server. Seen with v1.34.3 and v1.35.6.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.system import files, log
 from kubefort.system.paths import MANIFESTS
 
-from kubefort_agent.host import processes
+from kubefort_agent.host import podlog, processes
 from kubefort_agent.host.host import Host
 
 START_TIMEOUT_S = 6.0
@@ -26,6 +27,8 @@ MIN_CONTAINER_AGE_S = 0.5
 MIN_KUBELET_AGE_S = 4.0
 STOP_TIMEOUT_S = 35.0
 """More than a pod's grace period."""
+BLOCKED_AFTER_S = 60.0
+"""Three times the interval at which kubelet reads the manifests if it gets no notification."""
 
 _log = log.get("static-pods")
 
@@ -47,6 +50,23 @@ def _has_started(host: Host, name: str) -> bool:
         return any(
             MIN_CONTAINER_AGE_S <= processes.age(pid, host.root) <= written for pid in processes.named(name, host.root)
         )
+    return False
+
+
+def is_blocked(host: Host, name: str, data: str) -> bool:
+    """Return whether kubelet has not started a pod that replaces another one, and needs a restart to do so.
+
+    The pod's log directory shows whether kubelet has tried. A kubelet that is newer than the manifest does not know the
+    previous pod, so each manifest causes at most one restart.
+    """
+    with contextlib.suppress(OSError):
+        written = host.path(MANIFESTS / f"{name}.yaml").stat().st_mtime
+        waited = time.time() - written
+        logs = [run[-1] for run in podlog.runs(host.root, name)]
+        # A manifest that was restored has its directory already.
+        tried = (max(each.parents[1].stat().st_mtime, each.stat().st_mtime - BLOCKED_AFTER_S) >= written for each in logs)
+        if waited >= BLOCKED_AFTER_S and logs and not any(tried) and not _pids(host, name, data):
+            return any(processes.age(pid, host.root) > waited for pid in processes.named("kubelet", host.root))
     return False
 
 
@@ -74,7 +94,11 @@ def _in_pods(host: Host, name: str, data: str) -> list[int]:
     """Return the component's PIDs that kubelet started. A load balancer is excluded: it may not be Kubefort's."""
     found = []
     with contextlib.suppress(OSError):
-        for pid in processes.masters(name, data, host.root) if data else processes.named(name, host.root):
+        for pid in _pids(host, name, data):
             if name in CONTROL_PLANE_COMPONENTS and "kubepods" in host.path(f"/proc/{pid}/cgroup").read_text():
                 found.append(pid)
     return found
+
+
+def _pids(host: Host, name: str, data: str) -> list[int]:
+    return processes.masters(name, data, host.root) if data else processes.named(name, host.root)

@@ -11,7 +11,7 @@ from kubefort.model import reasons
 from kubefort.system import files
 from kubefort.system.paths import MANIFESTS
 
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, staticpods
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import difference, text_difference
 from kubefort_agent.resources.kubeadm_pod import essence
@@ -60,7 +60,10 @@ class StaticPod(Resource):
             return (summary, *text_difference(self.path, essence(existing), essence(manifest)))
         if self.adopts and started_with(host, self.path.name) == self._adoption_digest(host):
             return ()
-        return difference(host.path(self.path), self.path, manifest, 0o600)
+        found = difference(host.path(self.path), self.path, manifest, 0o600)
+        if not found and staticpods.is_blocked(host, self.name, self.data):
+            return (f"{self.path}: the kubelet has not started this pod, so the kubelet will be restarted",)
+        return found
 
     def diff_reason(self, host: Host) -> str:
         existing = self._existing_manifest(host)
@@ -84,6 +87,9 @@ class StaticPod(Resource):
         manifest = self._stamped(host)
         if (existing := self._existing_manifest(host)) and essence(existing) == essence(manifest):
             record_start(host, self.path.name, self._adoption_digest(host))
+            return
+        if staticpods.is_blocked(host, self.name, self.data) and host.path(self.path).read_bytes() == manifest:
+            await host.systemd.restart("kubelet.service")
             return
         digest = hashlib.sha256(manifest).hexdigest()
         if started_with(host, self.path.name) != digest:

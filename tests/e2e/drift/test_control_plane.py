@@ -140,6 +140,18 @@ def test_drift_is_corrected_and_reported(operator: Operator, host: Host, case: C
     assert_corrected(operator, host, case)
 
 
+def test_etcd_returns_if_the_kubelet_started_with_a_broken_manifest(operator: Operator, host: Host) -> None:
+    """A kubelet without an API server ignores the removal of the broken pod, which then blocks the repaired one."""
+    host.run("systemctl", "stop", "kubefort-agent", "kubelet")
+    host.run("pkill", "-KILL", "-x", "kube-apiserver|etcd")
+    host.run("sed", "-i", "s/--data-dir=/--no-such-flag=/", f"{MANIFESTS}/etcd.yaml")
+    host.run("systemctl", "start", "kubelet")
+    operator.retry("etcd crashes", lambda: host.run("grep", "-r", "not defined: -no-such-flag", "/var/log/pods"), 120)
+    host.run("systemctl", "start", "kubefort-agent")
+    operator.retry("the API returns", lambda: host.run("kubectl", "get", "--raw=/readyz"), 240)
+    assert "the kubelet has not started this pod" in host.run("journalctl", "--unit=kubefort-agent")
+
+
 def test_cluster_is_healthy_after_all_drift(operator: Operator, host: Host) -> None:
     checks.nodes_ready(operator, 120)
     checks.api_servers_ready(operator)
