@@ -64,7 +64,9 @@ def is_blocked(host: Host, name: str, data: str) -> bool:
         waited = time.time() - written
         logs = [run[-1] for run in podlog.runs(host.root, name)]
         # A manifest that was restored has its directory already.
-        tried = (max(each.parents[1].stat().st_mtime, each.stat().st_mtime - BLOCKED_AFTER_S) >= written for each in logs)
+        tried = (
+            max(each.parents[1].stat().st_mtime, each.stat().st_mtime - BLOCKED_AFTER_S) >= written for each in logs
+        )
         if waited >= BLOCKED_AFTER_S and logs and not any(tried) and not _pids(host, name, data):
             return any(processes.age(pid, host.root) > waited for pid in processes.named("kubelet", host.root))
     return False
