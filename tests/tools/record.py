@@ -206,12 +206,14 @@ def status(top: Path, candidate: str = "") -> int:
     """
     since = git(top, "rev-list", "--ancestry-path", f"{candidate}..").split() if candidate else []
     if candidate:
-        since.append(git(top, "rev-parse", f"{candidate}^{{commit}}"))
+        since += git(top, "rev-parse", f"{candidate}^{{commit}}").split()
+        if git(top, "merge-base", candidate, "HEAD") != since[-1]:
+            raise SystemExit(f"this commit does not contain {candidate}; name the candidate that it descends from")
     record, counts = load(top), collections.Counter[str]()
     for entry in entries(top):
         result = record.get(entry.path)
-        now = state(result, digest(top, entry))
-        if result and now == "passed on older code" and any(each.startswith(result.commit) for each in since):
+        now = state(result, code := digest(top, entry))
+        if result and code and now == "passed on older code" and result.commit in (each[:12] for each in since):
             now = now if git(top, "diff", "--name-only", result.commit, "--", entry.path) else "passed before a fix"
         counts[now] += 1
         details = f"{result.date} {result.commit} {result.seconds:5} s  {result.reason}" if result else ""

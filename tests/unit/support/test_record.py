@@ -136,6 +136,16 @@ def test_an_unchanged_entry_counts_if_it_passed_since_the_candidate(
     assert record.status(top) == 1
     assert record.status(top, candidate) == code
     assert capsys.readouterr().out.count("Fix since the candidate") == 1
+    (top / "agent/a.py").write_text("# uncommitted\n")
+    assert record.status(top, candidate) == 1
+
+
+def test_a_candidate_that_is_not_an_ancestor_is_refused(top: Path) -> None:
+    commit(top, {"agent/a.py": ""})
+    record.git(top, "tag", "later")
+    record.git(top, "reset", "--hard", "HEAD~")
+    with pytest.raises(SystemExit):
+        record.status(top, "later")
 
 
 def test_the_status_fails_until_every_entry_has_passed_or_has_a_reason(top: Path) -> None:
