@@ -52,11 +52,11 @@ def named(name: str, root: Path = Path("/")) -> list[int]:
 
 
 def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
-    """Return the PIDs that run the binary `name` with this argument, excluding their worker processes."""
+    """Return the PIDs that run the binary `name` with this argument, if any, excluding their worker processes."""
     parents = {}
     for process, words in _processes(name, root):
         title = " ".join(words).split()  # nginx sets a single title: "nginx: master process nginx -c ..."
-        if argument in title and os.path.basename(title[0]).rstrip(":") == name:
+        if (not argument or argument in title) and os.path.basename(title[0]).rstrip(":") == name:
             with contextlib.suppress(OSError), procfs(root):
                 parents[process.pid] = process.ppid()
     return [pid for pid, parent in parents.items() if parent not in parents]

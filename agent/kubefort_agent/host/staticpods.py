@@ -56,18 +56,18 @@ def _has_started(host: Host, name: str) -> bool:
 def is_blocked(host: Host, name: str, data: str) -> bool:
     """Return whether kubelet has not started a pod that replaces another one, and needs a restart to do so.
 
-    The pod's log directory shows whether kubelet has tried. A kubelet that is newer than the manifest does not know the
-    previous pod, so each manifest causes at most one restart.
+    A new log directory shows that kubelet has tried. A restored manifest keeps its directory, so later log lines count
+    too; the previous pod can write the early ones. A kubelet that is newer than the manifest does not know the previous
+    pod, so each manifest causes at most one restart.
     """
     with contextlib.suppress(OSError):
         written = host.path(MANIFESTS / f"{name}.yaml").stat().st_mtime
         waited = time.time() - written
-        logs = [run[-1] for run in podlog.runs(host.root, name)]
-        # A manifest that was restored has its directory already.
-        tried = (
-            max(each.parents[1].stat().st_mtime, each.stat().st_mtime - BLOCKED_AFTER_S) >= written for each in logs
+        pods = list((host.root / podlog.PODS).glob(f"kube-system_{name}-*"))
+        tried = any(pod.stat().st_mtime >= written for pod in pods) or any(
+            each.stat().st_mtime >= written + BLOCKED_AFTER_S for pod in pods for each in pod.glob("*/*.log")
         )
-        if waited >= BLOCKED_AFTER_S and logs and not any(tried) and not _pids(host, name, data):
+        if waited >= BLOCKED_AFTER_S and pods and not tried and not processes.masters(name, data, host.root):
             return any(processes.age(pid, host.root) > waited for pid in processes.named("kubelet", host.root))
     return False
 
@@ -96,11 +96,7 @@ def _in_pods(host: Host, name: str, data: str) -> list[int]:
     """Return the component's PIDs that kubelet started. A load balancer is excluded: it may not be Kubefort's."""
     found = []
     with contextlib.suppress(OSError):
-        for pid in _pids(host, name, data):
+        for pid in processes.masters(name, data, host.root) if data else processes.named(name, host.root):
             if name in CONTROL_PLANE_COMPONENTS and "kubepods" in host.path(f"/proc/{pid}/cgroup").read_text():
                 found.append(pid)
     return found
-
-
-def _pids(host: Host, name: str, data: str) -> list[int]:
-    return processes.masters(name, data, host.root) if data else processes.named(name, host.root)

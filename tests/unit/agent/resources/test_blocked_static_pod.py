@@ -57,3 +57,19 @@ async def test_pod_without_logs_restarts_nothing(host: Host) -> None:
     arrange(host)
     host.path("/var/log/pods").rename(host.path("/var/log/elsewhere"))
     assert not await POD.diff(host)
+
+
+async def test_pod_that_waits_for_its_image_restarts_nothing(host: Host) -> None:
+    arrange(host)
+    host.path("/var/log/pods/kube-system_etcd-cp1_22db").mkdir()
+    assert not await POD.diff(host)
+
+
+async def test_running_nginx_is_found_by_its_title(host: Host) -> None:
+    arrange(host)
+    pod, logs = StaticPod("nginx", POD.manifest), host.path("/var/log/pods")
+    host.path(POD.path).rename(host.path(pod.path))
+    (logs / "kube-system_etcd-cp1_59ed").rename(logs / "kube-system_nginx-cp1_59ed")
+    assert await pod.diff(host)
+    process(host.root, 8, "nginx: master process nginx -c /etc/nginx/nginx.conf")
+    assert not await pod.diff(host)
