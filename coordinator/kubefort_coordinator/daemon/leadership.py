@@ -211,6 +211,17 @@ async def _report_notes(coordinator: Coordinator, replica: Replica) -> None:
 
 
 async def _watch_for_competing_leader(replica: Replica) -> None:
+    """Raise Refused if another coordinator serves twice in a row.
+
+    Once is no evidence: a previous leader that was frozen still responds until it notices that its lease has expired.
+    """
+    seen = False
     while True:
         await asyncio.sleep(COMPETING_LEADER_S)
-        await asyncio.to_thread(replica.require_no_competing_leader, COMPETING_LEADER_S)
+        try:
+            await asyncio.to_thread(replica.require_no_competing_leader, COMPETING_LEADER_S)
+            seen = False
+        except Refused:
+            if seen:
+                raise
+            seen = True
