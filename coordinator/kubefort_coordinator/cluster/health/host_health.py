@@ -166,7 +166,8 @@ async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
     reported = ((found or {}).get("status") or {}).get("nodeInfo", {}).get("kubeletVersion", "none")
     if found is None or reported != version:
         return f"the kubelet on {host} to report {version} (it reports {reported})"
-    return readiness(found)[1]
+    ready, why = readiness(found)
+    return "" if ready else f"node {host} to be Ready ({why})"
 
 
 async def node(coordinator: Coordinator, host: str, version: str) -> str:

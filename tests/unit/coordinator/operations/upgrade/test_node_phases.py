@@ -12,7 +12,7 @@ from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
 from kubefort_coordinator import rollout
 from kubefort_coordinator.cluster import etcd_members as membership
-from kubefort_coordinator.cluster.health.host_health import not_converged, stable
+from kubefort_coordinator.cluster.health.host_health import kubelet, not_converged, stable
 from kubefort_coordinator.engine.phase import Wait
 from kubefort_coordinator.operations.upgrade import rollback
 from kubefort_coordinator.operations.upgrade.cluster import make_plan
@@ -56,6 +56,20 @@ async def test_no_member_restarts_while_another_is_unhealthy(fleet: Fleet) -> No
     assert isinstance(outcome, Wait)
     assert "1 of the other etcd members are healthy, and 2 are needed" in outcome.what
     assert coordinator.records.require_host("cp1").node_upgrade.step == "artifacts"
+
+
+async def test_an_upgraded_node_is_awaited_until_it_is_ready(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    ready = {"type": "Ready", "status": "False", "message": "no CNI"}
+
+    async def get(kind: str, name: str) -> dict[str, Any]:
+        return {"metadata": {"name": name}, "status": {"nodeInfo": {"kubeletVersion": NEW}, "conditions": [ready]}}
+
+    api = Empty()
+    monkeypatch.setattr(api, "get", get)
+    monkeypatch.setattr(fleet.coordinator, "kubernetes", lambda *_: api)
+    assert await kubelet(fleet.coordinator, "w1", NEW) == "node w1 to be Ready (the node w1 is not Ready: no CNI)"
+    ready["status"] = "True"
+    assert await kubelet(fleet.coordinator, "w1", NEW) == ""
 
 
 async def test_minimum_healthy_time_ignores_clock_changes(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
