@@ -45,7 +45,8 @@ def test_concurrent_joins_survive_coordinator_crash_at_every_journal_entry(opera
     reset(operator, operator.hosts[:0:-1])
     with crashing(operator.first, "kubefort-coordinator"):
         rejoin(operator)
-        assert crashes(operator.first, "kubefort-coordinator") == around(journal_entries(operator, "join"))
+        # There can be more: a join that crashes before its first entry leaves its ID to the other host's join.
+        assert around(journal_entries(operator, "join")) - crashes(operator.first, "kubefort-coordinator") == set()
     checks.healthy(operator)
 
 
