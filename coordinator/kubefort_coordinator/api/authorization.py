@@ -19,6 +19,7 @@ from kubefort.model.access import OperatorRole, includes
 from kubefort.pki import identity
 from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.system import log
+from kubefort.system.retry import within
 
 from kubefort_coordinator.api.access import ACCESS
 from kubefort_coordinator.api.live_calls import Call, LiveCalls
@@ -28,6 +29,11 @@ from kubefort_coordinator.util.sampled_log import SampledLog
 LOG = log.get("access")
 _REFUSALS = SampledLog(LOG)
 
+HELLO_S = 1.0
+"""Seconds for which a refusal waits for an agent's first message.
+
+If that message meets a closed stream, the agent's gRPC replaces the reason with "Internal error from Core".
+"""
 _WHILE_LEAVING = ("Connect", "Holding")
 """What a host still needs during a forced reset: to hand over its roles, and to receive the order to clean up."""
 
@@ -195,13 +201,16 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
             self._auditor.rejected(method, _certificate_of(context), caller.address)
             raise
 
-    async def _enter(self, method: str, context: Any) -> None:
+    async def _enter(self, method: str, context: Any, *, awaits_hello: bool = False) -> None:
         """Set CALLER, or abort the call if it is not allowed."""
         self.counts.started[method] += 1
         try:
             CALLER.set(self._admit(method, context))
         except KubefortError as error:
             _REFUSALS.warning("call refused", address_of(context.peer()), method=method, error=error.message)
+            if awaits_hello:
+                with contextlib.suppress(TimeoutError):
+                    await within(HELLO_S, context.read())
             await self._abort(method, context, error)
 
     def _track(self, method: str, context: Any) -> contextlib.AbstractContextManager[Call]:
@@ -224,9 +233,9 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
 
         return call
 
-    def _stream(self, method: str, inner: Handler) -> Handler:
+    def _stream(self, method: str, inner: Handler, *, awaits_hello: bool = False) -> Handler:
         async def call(request: Any, context: Any) -> AsyncIterator[Any]:
-            await self._enter(method, context)
+            await self._enter(method, context, awaits_hello=awaits_hello)
             try:
                 with self._track(method, context) as live:
                     async with contextlib.aclosing(live.stream(inner(request, context))) as answers:
@@ -255,7 +264,7 @@ class AuthorizationInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc
         if handler.request_streaming and not handler.response_streaming:
             return grpc.stream_unary_rpc_method_handler(self._unary(method, handler.stream_unary), **serializers)
         if handler.request_streaming:
-            call = self._stream(method, handler.stream_stream)
+            call = self._stream(method, handler.stream_stream, awaits_hello=True)
             return grpc.stream_stream_rpc_method_handler(call, **serializers)
         if handler.response_streaming:
             return grpc.unary_stream_rpc_method_handler(self._stream(method, handler.unary_stream), **serializers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import time
 from collections.abc import Iterable
@@ -9,6 +10,7 @@ from typing import Any
 
 import grpc
 import grpc.aio
+import pytest
 from kubefort.model import document
 from kubefort.model.cluster import HostEntry
 from kubefort.model.status import Event
@@ -204,3 +206,18 @@ async def test_agent_can_act_only_for_its_own_host(running: Running) -> None:
         await running.world.until(lambda: any(event.reason == "Forged" for _, event in records.events()))
         stream.cancel()
     assert [each.host for each in await events(running) if each.reason == "Forged"] == ["w-1"]
+
+
+async def test_a_refused_agent_gets_the_reason_even_if_its_hello_is_late(running: Running) -> None:
+    await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
+    world, worker = running.world, running.world.hosts[1]
+    await worker.stop()
+    world.coordinator.publisher.update_host("w-1", key_hashes=())
+    async with worker.stub() as stub:
+        late, silent = stub.Connect(timeout=LONG), stub.Connect(timeout=LONG)
+        await late.wait_for_connection()
+        await asyncio.sleep(0.1)
+        await late.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
+        for call in (late, silent):
+            with pytest.raises(grpc.aio.AioRpcError, match="replaced or revoked"):
+                await call.read()
