@@ -15,7 +15,7 @@ from tests.support.cluster.operator import Operator
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
 OLD, PATCH, BETWEEN, NEW = "v1.32.2", "v1.32.3", PREVIOUS_MINOR, CURRENT
-NSENTER = "/usr/bin/nsenter"
+UMOUNT = "/usr/bin/umount"
 
 
 @pytest.fixture(scope="module")
@@ -37,15 +37,15 @@ def unfinished_operations(operator: Operator) -> list[str]:
 
 def test_missing_binary_is_reported_before_anything_changes(operator: Operator) -> None:
     (worker,) = operator.workers
-    worker.run("mv", NSENTER, f"{NSENTER}.away")
+    worker.run("mv", UMOUNT, f"{UMOUNT}.away")
     try:
         _, planned = operator.first.run_coded("kfctl", "upgrade", "plan", PATCH, check=False)
         code, output = operator.first.run_coded("kfctl", "upgrade", "apply", PATCH, check=False, timeout=300)
     finally:
-        worker.run("mv", f"{NSENTER}.away", NSENTER)
-    assert "preflight would fail on w1: [FileExisting-nsenter]" in planned
+        worker.run("mv", f"{UMOUNT}.away", UMOUNT)
+    assert "preflight would fail on w1: [FileExisting-umount]" in planned
     assert planned.count("preflight would fail") == 1, planned
-    assert (code, "w1: [FileExisting-nsenter]" in output) == (1, True), output
+    assert (code, "w1: [FileExisting-umount]" in output) == (1, True), output
     assert not any(host.exists(f"/opt/kubefort/bin/{PATCH}") for host in operator.hosts)
 
 
