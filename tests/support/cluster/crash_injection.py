@@ -65,6 +65,7 @@ def journal_entries(operator: Operator, kind: str, since: float = 0.0) -> set[st
                 for now in ("pending", "running")
             }
             entries |= {" ".join((state["id"], *entry)) for entry in ends | steps}
+    assert entries, f"no {kind} operation ran"
     return entries
 
 
