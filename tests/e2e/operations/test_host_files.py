@@ -111,6 +111,8 @@ def test_settings_take_effect_and_are_undone(operator: Operator, proxy: tuple[st
     operator.kubectl("wait", "--for=condition=Ready", "pods", "--all", "--timeout=90s", timeout=100)
     assert {*requested} == {"private.example:443", "mirror.example:443"}
     checks.nothing_to_change(operator, 60)
+    # The only API server has restarted, and kube-proxy may not have reconnected to it yet.
+    operator.retry("kfctl status reports no error", lambda: operator.kfctl("status"), 90)
 
     shown += (
         operator.kfctl("events") + operator.kfctl("status", "-o", "json") + host.run("journalctl", "-u", "kubefort-*")
