@@ -37,6 +37,7 @@ from kubefort_coordinator.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.util import background
 
 ADMINS_ONLY = "(only an admin can see the details)"
+_PRIVATE_WAIT = "a condition that only an admin can see"
 
 _QUOTING_EVENTS = ("OperationFailed", "OperationPaused", "Reverting", "Failed", "ComponentExited", "SpecRefused")
 _NAMING_EVENTS = (*reasons.APPLIED, "SnapshotSaved", "SnapshotDeleted")
@@ -201,12 +202,12 @@ class Redactor:
         private = state.kind != "join" if host else self._is_private(state)
         public_phases = (Preflight.name, WaitForHosts.name) if host else ()
 
-        def text(message: str, phase: str = "") -> str:
+        def text(message: str, phase: str = "", hidden: str = ADMINS_ONLY) -> str:
             if not message:
                 return ""
             own = [each for each in QUOTATION.finditer(message) if each["source"] == host and each["end"]]
             if private and phase not in public_phases:
-                return "; ".join(each[0] for each in own) or ADMINS_ONLY
+                return "; ".join(each[0] for each in own) or hidden
             parts, done = list[str](), 0
             for each in own:
                 parts += self._text(message[done : each.start()]), each[0]
@@ -214,7 +215,11 @@ class Redactor:
             return "".join((*parts, self._text(message[done:])))
 
         phases = (
-            replace(each, waiting_for=text(each.waiting_for, each.name), warnings=text(each.warnings, each.name))
+            replace(
+                each,
+                waiting_for=text(each.waiting_for, each.name, _PRIVATE_WAIT),
+                warnings=text(each.warnings, each.name),
+            )
             if each.waiting_for or each.warnings
             else each
             for each in state.phases

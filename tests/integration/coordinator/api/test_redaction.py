@@ -77,6 +77,15 @@ async def test_host_reads_its_own_diff_but_no_other(world: World, kind: str) -> 
     assert ["disk is full" in seen, WEAK in seen, STRONG in seen] == [True, False, False]
 
 
+async def test_hidden_wait_completes_the_words_waiting_for(world: World) -> None:
+    host = await node(world)
+    phase = PhaseState("a", "A", "running", waiting_for=f"cp-1 to accept {WEAK}")
+    state = OperationState("bootstrap-9", "bootstrap", "", "running", (phase,))
+    world.coordinator.records.put_operation(OperationRecord(state, {}, ("w-1",)))
+    (seen,) = document.decode(await own_operation(host), OperationState, "the operation").phases
+    assert seen.waiting_for == "a condition that only an admin can see"
+
+
 @pytest.mark.parametrize("reason", ["OperationFailed", "Reverting"])
 async def test_event_does_not_repeat_the_error_of_an_operation(world: World, reason: str) -> None:
     world.coordinator.events.record("", reason, f"kube-apiserver is still unhealthy: {WEAK}", warning=True)
