@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 from collections.abc import AsyncIterator
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import msgspec
 import pytest
+from kfctl.local import enrolment
 from kubefort.model.cluster import HostEntry
 from kubefort.model.spec import Artifact, NodeSpec
 from kubefort.model.status import NodeStatus
+from kubefort.pki import identity
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import FetchArtifactRequest
 from kubefort_agent.service.coordinator_client import CoordinatorClient
@@ -106,7 +110,15 @@ async def test_workers_with_one_token_join_side_by_side(running: Running, count:
     await running.bootstrap(ONE)
     world, token = running.world, await running.world.token("worker", uses=count)
     hosts = [world.host(f"w-{number}", fault=unprepared) for number in range(count)]
-    ids = [each.operation_id for each in await asyncio.gather(*(host.enrol(token) for host in hosts))]
+
+    async def enrol(host: Host) -> str:
+        try:
+            return (await host.enrol(token)).operation_id
+        except grpc.aio.AioRpcError as error:
+            raise identity.as_error(error) from error
+
+    # The hosts share one address, whose connections take turns. So they retry, as kfctl join does.
+    ids = await asyncio.gather(*(enrolment._while_busy(functools.partial(enrol, host)) for host in hosts))
     for host in hosts:
         host.start()
     await world.until(lambda: all(host.specs and host.specs[-1].stage == "prepared" for host in hosts))
