@@ -124,4 +124,4 @@ nav:
       - testing.md
       - releasing.md
       - measured.md
-      - measured-history.md
+      - measured-method.md
