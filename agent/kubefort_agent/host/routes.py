@@ -132,9 +132,34 @@ class RouteWatch:
 
 
 class AddressWatch(RouteWatch):
-    """Calls `changed` when addresses are added or deleted."""
+    """Calls `changed` when addresses are added or deleted.
+
+    The kernel announces the renewal of an address like a new one, and the virtual IP is renewed three times a second.
+    Only the first announcement counts.
+    """
 
     groups = rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR
+
+    def __init__(self, changed: Callable[[], None]) -> None:
+        super().__init__(changed)
+        self._announced: set[tuple[object, ...]] = set()
+
+    def _read(self) -> None:
+        try:
+            messages = self._netlink.marshal.parse(self._netlink.recv(4096))
+        except OSError:  # the kernel dropped messages
+            self._announced.clear()
+            self._changed()
+            return
+        for message in messages:
+            address = (message["index"], message.get("IFA_LOCAL"), message.get("IFA_ADDRESS"), message["prefixlen"])
+            if message["header"]["type"] == rtnl.RTM_DELADDR:
+                self._announced.discard(address)
+            elif address in self._announced:
+                continue
+            else:
+                self._announced.add(address)
+            self._changed()
 
 
 def is_within(destination: bytes, subnets: Iterable[bytes]) -> bool:

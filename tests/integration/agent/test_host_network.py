@@ -12,7 +12,7 @@ import pytest
 PREPARE = """
 import asyncio, os, pathlib, subprocess, sys, textwrap
 from kubefort_agent.host import facts, firewall, proxy_rules
-from kubefort_agent.host.routes import Routes
+from kubefort_agent.host.routes import AddressWatch, Routes
 
 def sh(text):
     return subprocess.run(text.split(), check=True, capture_output=True, text=True).stdout
@@ -71,6 +71,28 @@ def test_addresses_include_labels_and_links_that_are_down_but_not_loopback_or_li
         """
     )
     assert output == "192.0.2.1 192.0.2.9 198.51.100.1 2001:db8::1"
+
+
+@pytest.mark.parametrize("address", ["192.0.2.9/24", "2001:db8::9/64 nodad"])
+def test_a_renewed_address_is_not_reported_as_a_change(address: str) -> None:
+    output = inside(
+        f"""
+        async def main():
+            sh("ip link set e1 down")  # link-local addresses would appear during the test
+            sh("ip -6 address flush scope link")
+            changes = []
+            AddressWatch(lambda: changes.append(1))
+            renew = "ip address replace {address} dev e0 valid_lft 60 preferred_lft 0"
+            for command in (renew, renew, renew, "ip address del {address} dev e0", renew):
+                sh(command)
+                await asyncio.sleep(0.1)
+                print(bool(changes), end=" ")
+                changes.clear()
+
+        asyncio.run(main())
+        """
+    )
+    assert output == "True False False True True"
 
 
 def test_chains_match_the_iptables_output_and_are_removed() -> None:
