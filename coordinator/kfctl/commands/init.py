@@ -7,6 +7,7 @@ from typing import get_args
 
 import click
 from kubefort.model.cluster import LoadBalancer
+from kubefort.model.versions import DEFAULT
 
 from kfctl.cli.options import (
     Output,
@@ -46,7 +47,7 @@ from kfctl.cli.source_options import Sources, source_options
     "--kubernetes-version",
     metavar="vX.Y[.Z]",
     help="Kubernetes version to install. A minor version means its newest patch. Defaults to the version of the "
-    "newest bundle, or else the newest tested minor version.",
+    f"newest bundle, or else {DEFAULT}.",
 )
 @click.option(
     "--bundle",

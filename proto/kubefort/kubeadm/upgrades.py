@@ -61,7 +61,7 @@ def batches(hosts: Iterable[str], max_unavailable: str) -> tuple[tuple[str, ...]
 
 
 def untested_version_warning(target: Version) -> str:
-    """Return a warning if `target` is newer than the newest supported minor version, otherwise ""."""
+    """Return a warning if `target` is newer than the newest known minor version, otherwise ""."""
     if not rules(target).beyond_table:
         return ""
-    return f"{target} is newer than the newest tested version (1.{NEWEST}) and is treated as 1.{NEWEST}"
+    return f"{target} is newer than the newest version that Kubefort knows (1.{NEWEST}), and is treated as 1.{NEWEST}"

@@ -15,7 +15,10 @@ from kubefort.errors import InvalidInput
 OLDEST = 20
 NEWEST = 37
 DEFAULT = "v1.36"
-"""The minor version that `kfctl init` downloads: the newest on which a whole cluster was tested."""
+"""The minor version that `kfctl init` downloads: the newest that a cluster has ever run in the lab.
+
+The support matrix says which versions ran on this release.
+"""
 PATCHES = {
     20: 15,
     21: 14,
