@@ -33,6 +33,9 @@ BUNDLED_UNIT = "# Written by Kubefort, which runs the containerd from its bundle
 
 CRI, RUNTIME, IMAGES = "io.containerd.grpc.v1.cri", "io.containerd.cri.v1.runtime", "io.containerd.cri.v1.images"
 CONFIG_PATH: Key = ("registry", "config_path")
+SYNC_PULLS: Key = ("image_pull_with_sync_fs",)
+LOCAL_PULLS: Key = ("use_local_image_pull",)
+STATS_PERIOD: Key = ("stats_collect_period",)
 
 _UNIT_DIRECTORIES = ("/etc", "/run", "/usr/local/lib", "/usr/lib", "/lib")
 _OWN_UNIT = f"/etc/systemd/system/{UNIT}"
@@ -41,6 +44,7 @@ _FLAGS = {"c": "config", "a": "address"}
 _MOVED_IN_VERSION_3: dict[Key, Key] = {
     ("sandbox_image",): ("pinned_images", "sandbox"),
     ("containerd", "snapshotter"): ("snapshotter",),
+    **{each: each for each in (SYNC_PULLS, LOCAL_PULLS, STATS_PERIOD)},
 }
 
 Release = tuple[int, int]

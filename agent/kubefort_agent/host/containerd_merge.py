@@ -8,7 +8,19 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kubefort_agent.host.containerd_config import CERTS, CONFIG_PATH, CRI, DROP_INS, IMAGES, RUNTIME, Config, Document
+from kubefort_agent.host.containerd_config import (
+    CERTS,
+    CONFIG_PATH,
+    CRI,
+    DROP_INS,
+    IMAGES,
+    LOCAL_PULLS,
+    RUNTIME,
+    STATS_PERIOD,
+    SYNC_PULLS,
+    Config,
+    Document,
+)
 from kubefort_agent.host.edits import Key, changed_keys, get, put
 from kubefort_agent.host.syntaxes import convert_version_1
 
@@ -24,6 +36,7 @@ BIN_DIRS: Key = ("cni", "bin_dirs")
 _SHOWN = {
     *("version", "imports", "disabled_plugins", "sandbox_image", "sandbox", "runtime_type", "SystemdCgroup"),
     *("systemd_cgroup", "bin_dir", "bin_dirs", "conf_dir", "config_path", "enable_selinux", "restrict_oom_score_adj"),
+    *SYNC_PULLS,
 }
 
 
@@ -56,12 +69,14 @@ class Surroundings:
         main: The main file as it is now, with the keys that Kubefort has added earlier.
         import_drop_ins: Whether DROP_INS can be imported without activating a file that the owner does not use.
         passwords: The content of the password files that the host has fetched, by path.
+        verifies_images: Whether the owner has installed a program for containerd's image verifier.
     """
 
     plugin_directories: Sequence[str]
     main: Document
     import_drop_ins: bool
     passwords: Mapping[str, str] = field(default_factory=dict, repr=False)
+    verifies_images: bool = False
 
 
 def merge(owners: Config, needs: Needs, host: Surroundings) -> Config:
@@ -77,6 +92,7 @@ def merge(owners: Config, needs: Needs, host: Surroundings) -> Config:
     if not config.value(CONFIG_PATH) and not legacy_registries(config):
         _set(config, CONFIG_PATH, CERTS)
     _mirror_logins(config, needs, host.passwords)
+    _sync_pulls(config, host.verifies_images)
     if needs.selinux:
         _set(config, ("enable_selinux",), True)
     if needs.oom_restricted:
@@ -150,6 +166,27 @@ def _mirror_logins(config: Config, needs: Needs, passwords: Mapping[str, str]) -
         if file in passwords:
             _set(config, ("registry", "configs", mirror, "auth", "username"), username)
             _set(config, ("registry", "configs", mirror, "auth", "password"), passwords[file])
+
+
+def _sync_pulls(config: Config, verifies_images: bool) -> None:
+    """Have each layer synced to disk before a pod can start from it, unless the owner has decided otherwise.
+
+    containerd 1.7.0 to 1.7.13 ignore the key. From 2.1, it makes the CRI plugin pull without the transfer service,
+    which cannot sync, and which alone runs image verifiers. The diff service's `sync_fs` would not help: the transfer
+    service bypasses it.
+    """
+    transfers = config.release >= (2, 1) and not config.value(LOCAL_PULLS)
+    must_transfer = transfers and (verifies_images or _is_chosen(config, LOCAL_PULLS))
+    if config.release >= (1, 7) and not must_transfer and not _is_chosen(config, SYNC_PULLS):
+        _set(config, SYNC_PULLS, True)
+
+
+def _is_chosen(config: Config, setting: Key) -> bool:
+    """Return whether the owner has set a key of the image service, and not just saved `containerd config default`.
+
+    That output lists every key, including STATS_PERIOD, which hardly anyone sets by hand.
+    """
+    return any(each not in config.sources(STATS_PERIOD) for each in config.sources(setting)[-1:])
 
 
 def plugin_directories(config: Config) -> list[str]:

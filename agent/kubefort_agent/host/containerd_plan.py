@@ -15,11 +15,12 @@ from kubefort.system.process import run
 from kubefort_agent.host import containerd_config as reading
 from kubefort_agent.host.containerd_config import DROP_INS, Config, Document, Release
 from kubefort_agent.host.containerd_merge import Needs, Surroundings, conflicts, differences, merge
-from kubefort_agent.host.edits import Edits, local, read
+from kubefort_agent.host.edits import Edits, get, local, read
 from kubefort_agent.host.syntaxes import TOML
 
 PLUGIN_DIRECTORIES = ("/usr/lib/cni", "/usr/libexec/cni")
 """Where distributions install CNI plugins."""
+VERIFIER, VERIFIER_PROGRAMS = "io.containerd.image-verifier.v1.bindir", "/opt/containerd/image-verifier/bin"
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,11 @@ def owners_config(root: Path, documents: Sequence[Document], release: Release) -
     return Config([Document(each.path, edits.original_content(each.path)) for each in documents], release)
 
 
+def _verifies_images(root: Path, documents: Sequence[Document]) -> bool:
+    chosen = (get(each.data, ("plugins", VERIFIER, "bin_dir")) for each in reversed(documents))
+    return any(local(root, str(next(filter(None, chosen), VERIFIER_PROGRAMS))).glob("*"))
+
+
 def plan(root: Path, needs: Needs, version: str) -> Plan:
     """Return the changes that the host needs. Raises InvalidInput if a file is invalid."""
     command, edits = reading.command(root), Edits(root, "containerd", TOML)
@@ -68,7 +74,8 @@ def plan(root: Path, needs: Needs, version: str) -> Plan:
     untouched = main.path not in edits.records and not any(local(root, DROP_INS).glob("*.toml"))
     fetched = ((file, read(root, file)) for _, _, file in needs.mirror_logins)
     passwords = {file: text.rstrip(b"\r\n").decode(errors="replace") for file, text in fetched if text is not None}
-    wanted = merge(owners, needs, Surroundings(distribution_plugins(root), main, untouched, passwords))
+    host = Surroundings(distribution_plugins(root), main, untouched, passwords, _verifies_images(root, documents))
+    wanted = merge(owners, needs, host)
     found = [main if read(root, main.path) is not None else Document(main.path, {}), *documents[1:]]
     changed = tuple(pair for pair in zip(found, wanted.documents, strict=True) if any(differences(*pair)))
     return Plan(command.binary if version else "", edits, owners, wanted, changed)

@@ -46,7 +46,9 @@ class DockerImage(Resource):
         return () if loaded == self.artifact.sha256 else (f"{self.key}: was not loaded from the bundle",)
 
     async def apply(self, host: Host) -> None:
-        await docker.load(await host.source.artifact(self.artifact), self.artifact.ref)
+        archive = await host.source.artifact(self.artifact)
+        files.remove(host.path(self.record))  # after a power failure, an earlier record must not vouch for this load
+        await docker.load(archive, self.artifact.ref)
         files.write(host.path(self.record), self.artifact.sha256, 0o644)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

@@ -17,7 +17,7 @@ from kubefort_agent.components import host_files
 from kubefort_agent.components.component import Context
 from kubefort_agent.components.runtime import containerd_needs
 from kubefort_agent.host import Host, facts
-from kubefort_agent.host.containerd_config import CERTS, CONFIG, CRI, RUNTIME
+from kubefort_agent.host.containerd_config import CERTS, CONFIG, CRI, IMAGES, RUNTIME
 from kubefort_agent.host.containerd_merge import Needs
 from kubefort_agent.preflight.containerd import configuration
 from kubefort_agent.reconcile.containerdcheck import check_containerd
@@ -148,6 +148,27 @@ async def test_images_are_unpacked_for_the_owners_snapshotter(containerd: RealCo
         listed = containerd.run("ctr", "-a", "/data/c.sock", "-n", "k8s.io", "snapshots", "--snapshotter=native", "ls")
     assert "Committed" in listed
     assert host.containerd.change_token(host.root) is not None
+
+
+@pytest.mark.parametrize("case", ["absent", "default", "package", "off", "transfer", "verifier"])
+async def test_pulls_are_synced_unless_the_owner_has_decided(containerd: RealContainerd, case: str) -> None:
+    host, new = containerd.host, containerd.release >= "2"
+    section = f'version = {3 if new else 2}\n[plugins."{IMAGES if new else CRI}"]\n'
+    if case == "default":
+        place(host, CONFIG, containerd.run("containerd", "config", "default"))
+    elif case == "package":
+        place(host, CONFIG, (containerd.package / CONFIG[1:]).read_text())
+    elif case == "off":
+        place(host, CONFIG, f"{section}image_pull_with_sync_fs = false\n")
+    elif case == "transfer":
+        place(host, CONFIG, f"{section}use_local_image_pull = false\n")
+    elif case == "verifier":
+        place(host, "/opt/containerd/image-verifier/bin/signatures", "")
+    await converge(host)
+    kept = case == "off" or (new and case in ("transfer", "verifier"))
+    assert containerd.dump()["cri"].get("image_pull_with_sync_fs") == (
+        None if containerd.release == "1.6" else not kept
+    )
 
 
 @pytest.mark.parametrize("main", ["absent", "package"])
@@ -311,6 +332,7 @@ async def test_image_is_pulled_from_a_mirror_that_asks_for_a_token(containerd: R
             if not isinstance(each, Secret):
                 await each.apply(host)
         await converge(host, containerd_needs(context))
+        assert containerd.release == "1.6" or containerd.dump()["cri"]["image_pull_with_sync_fs"]
         with containerd.running():
             containerd.pull(f"docker.io/library/app:{TAG}")
     has_password = PASSWORD in config.read_text()
