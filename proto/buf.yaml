@@ -4,3 +4,4 @@ lint:
     - STANDARD
   ignore:
     - kubefort/etcd
+    - kubefort/cri
