@@ -56,6 +56,7 @@ class Host:
         root: The prefix of every path, so that tests never touch the real system.
         check_cache: For each key, the change token at which an expensive check last passed.
         current_spec: Returns the spec that the coordinator has sent on the open connection, or None if there is none.
+        event: Emits a warning event with a reason, a message and lines of detail.
     """
 
     root: Path = Path("/")
@@ -66,6 +67,7 @@ class Host:
     pki: Pki = field(default_factory=Pki)
     check_cache: dict[str, object] = field(default_factory=dict)
     current_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
+    event: Callable[[str, str, tuple[str, ...]], None] = field(default=lambda *_: None)
 
     def __post_init__(self) -> None:
         self.containerd.root = self.root

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import AsyncGenerator
+from dataclasses import dataclass
 
 import msgspec
 from kubefort.model.log import MAX_LINE_LENGTH, LogLine, LogQuery
@@ -18,6 +19,20 @@ MAX_ENTRY_BYTES = 4 * MAX_LINE_LENGTH
 KERNEL = "kernel"
 """Stands for the kernel's messages in place of a unit."""
 
+RUN_ENTRIES = 2000
+"""Enough entries for a Go panic message, the goroutine dump that follows it, and the start of the next run."""
+
+_FIELDS = "MESSAGE,_PID,_SYSTEMD_INVOCATION_ID,INVOCATION_ID,UNIT_RESULT"
+
+
+@dataclass(frozen=True)
+class Run:
+    """One run of a unit: systemd's invocation ID, whether it ended in a failure, and what its processes logged."""
+
+    id: str = ""
+    failed: bool = False
+    lines: tuple[str, ...] = ()
+
 
 class _Entry(msgspec.Struct):
     """An entry of `journalctl --output=json`. A message that is not valid UTF-8 is a list of bytes."""
@@ -25,6 +40,10 @@ class _Entry(msgspec.Struct):
     cursor: str = msgspec.field(name="__CURSOR")
     stamp: str = msgspec.field(name="__REALTIME_TIMESTAMP")
     message: str | list[int] | None = msgspec.field(name="MESSAGE", default=None)
+    pid: str = msgspec.field(name="_PID", default="")
+    from_run: str = msgspec.field(name="_SYSTEMD_INVOCATION_ID", default="")
+    about_run: str = msgspec.field(name="INVOCATION_ID", default="")
+    failure: str = msgspec.field(name="UNIT_RESULT", default="")
 
     @property
     def time(self) -> float:
@@ -49,6 +68,26 @@ async def read(unit: str, query: LogQuery) -> Log:
                 yield lines
 
 
+async def last_run(unit: str) -> Run:
+    """Return the unit's newest run in this boot, or the one before it if only that one has failed.
+
+    The lines are systemd's only if the processes logged nothing. Raises KubefortError or OSError.
+    """
+    runs: dict[str, list[_Entry]] = {}
+    current = ""
+    async for batch in _entries(unit, "--boot", lines=str(RUN_ENTRIES)):
+        for entry in batch:
+            current = entry.about_run or entry.from_run or current  # journald cannot look up a process that has exited
+            runs.setdefault(current, []).append(entry)
+    newest = [_run(id, runs[id]) for id in list(runs)[:-3:-1]]
+    return next((each for each in newest if each.failed), newest[0] if newest else Run())
+
+
+def _run(id: str, entries: list[_Entry]) -> Run:
+    own = [entry for entry in entries if entry.pid != "1"] or entries
+    return Run(id, any(entry.failure for entry in entries), tuple(line.text for entry in own for line in entry.lines))
+
+
 async def _tail(unit: str, count: int, until: list[str]) -> str:
     """Return the journalctl option that starts at the last `count` entries.
 
@@ -65,7 +104,7 @@ async def _tail(unit: str, count: int, until: list[str]) -> str:
 async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_Entry], None]:
     """Yield batches of entries as journalctl prints them."""
     source = "_TRANSPORT=kernel" if unit == KERNEL else f"--unit={unit}"
-    arguments = ("--quiet", "--all", "--output=json", "--output-fields=MESSAGE", source, f"--lines={lines}")
+    arguments = ("--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}", source, f"--lines={lines}")
     rest = b""
     async with contextlib.aclosing(stream("journalctl", *arguments, *options)) as chunks:
         async for chunk in chunks:

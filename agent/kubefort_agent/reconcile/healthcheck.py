@@ -26,6 +26,7 @@ from kubefort_agent.reconcile import probes as http
 from kubefort_agent.reconcile.containerdcheck import check_containerd
 from kubefort_agent.reconcile.grace import GracePeriods
 from kubefort_agent.reconcile.servicecheck import check_services
+from kubefort_agent.reconcile.termination_log import TerminationLogs
 from kubefort_agent.reconcile.vipwatch import read_status
 
 RUNTIMES = {
@@ -52,7 +53,7 @@ async def check_host(
     )
     known = {each.name: each for each in reported if not each.ok}
     conditions = tuple(
-        msgspec.structs.replace(each, since=known[each.name].since, log=known[each.name].log)
+        msgspec.structs.replace(each, since=known[each.name].since, log=each.log or known[each.name].log)
         if not each.ok and each.name in known
         else each
         for each in conditions
@@ -83,7 +84,7 @@ async def check_components(
 ) -> tuple[Condition, ...]:
     """Return the current conditions of the components and of the container runtimes that they need."""
     components, runtimes = await asyncio.gather(_probe(probes, root, grace), _runtimes(spec, probes, root, grace))
-    return (*components, *runtimes)
+    return (*components, *await TerminationLogs(root, first=0.0).add(spec, runtimes))
 
 
 async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: GracePeriods) -> Sequence[Condition]:

@@ -10,14 +10,15 @@ from pathlib import Path
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.crash_signatures import ALL, explain, termination_log
+from kubefort.kubeadm.run_modes import run_modes
+from kubefort.model.crash_signatures import ALL, RUNTIMES, termination_log
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
 from kubefort.system.retry import within
 
 from kubefort_agent import runmodes
-from kubefort_agent.host import processes
+from kubefort_agent.host import journal, processes
 
 LINES = 300
 """Enough lines for a Go panic message and the goroutine dump that follows it."""
@@ -39,13 +40,13 @@ class TerminationLogs:
         self._restarts: dict[str, int] = {}
 
     async def add(self, spec: NodeSpec, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
-        """Return the conditions with each exited component's log. Add containerd's if it caused kubelet to exit."""
+        """Return the conditions with each exited component's log. Add containerd's if it has exited with kubelet."""
         found = await asyncio.gather(*(self._one(spec, condition) for condition in conditions))
-        checked = any(each.name == "containerd" for each in found)
-        if checked or not any(each.name == "kubelet" and each.log for each in found):
+        if any(each.name == "containerd" for each in found):
             return tuple(found)
-        runtime = await self._one(spec, Condition("containerd", False, "not running"))
-        return (*found, runtime) if explain(runtime.name, runtime.log) else tuple(found)
+        suspected = any(each.name == "kubelet" and each.log for each in found)
+        runtime = await self._one(spec, Condition("containerd", not suspected, "not running"))
+        return (*found, runtime) if runtime.log else tuple(found)
 
     async def _one(self, spec: NodeSpec, condition: Condition) -> Condition:
         name, now = condition.name, time.monotonic()
@@ -64,12 +65,14 @@ class TerminationLogs:
 
     async def _tail(self, spec: NodeSpec, name: str) -> list[str]:
         """Return the last lines of a component's log, from the current or the previous run."""
+        if name in RUNTIMES or run_modes(spec).get(name) == "systemd":
+            run = await journal.last_run(f"{name}.service")
+            return list(run.lines) if run.failed or name not in RUNTIMES else []
         batches = runmodes.log(spec, LogQuery(name, tail=LINES), self._root)
         return [line.text for batch in [batch async for batch in batches] for line in batch]
 
     def _is_stable(self, name: str) -> bool:
-        for pid in processes.named(name, self._root):
-            with contextlib.suppress(OSError):
-                if processes.age(pid, self._root) > ALIVE_S:
-                    return True
+        with contextlib.suppress(OSError):  # the process has just exited
+            pids = processes.named("dockerd" if name == "docker" else name, self._root)
+            return any(processes.age(pid, self._root) > ALIVE_S for pid in pids)
         return False

@@ -67,6 +67,7 @@ class Agent:
         self.name = common_name(certificate)
         self._specs = SpecFile(host.path(paths.SPEC))
         self._report = Report(self.name, root)
+        host.event = lambda reason, message, lines: self._report.event(reason, message, diff=lines, kind="Warning")
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
         self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, host)

@@ -75,7 +75,7 @@ def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, con
     why, cause = condition.message, explain(component, condition.log)
     if cause is not None:
         why, command = f"{cause.summary}; {why}", f"{cause.command.format(host=host)}\n{command}"
-    elif condition.log:
+    if condition.log:
         why = f"{why}; last log line: {condition.log[-1]}"
     what = f"{component} is unhealthy{since}"
     return Problem(Reason.COMPONENT_UNHEALTHY, what, why, command, (host,), subject=component)

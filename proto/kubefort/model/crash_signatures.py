@@ -15,7 +15,8 @@ API_SERVER = ("kube-apiserver",)
 KUBELET = ("kubelet",)
 CONTROLLERS = ("kube-controller-manager", "kube-scheduler")
 KUBERNETES = (*API_SERVER, *CONTROLLERS, *KUBELET)
-ALL = (*ETCD, *KUBERNETES, "containerd")
+RUNTIMES = ("containerd", "docker")
+ALL = (*ETCD, *KUBERNETES, *RUNTIMES)
 
 REBUILD = "kfctl etcd rebuild {host}"
 NOT_RESTORED = "on {host}: journalctl -u kubefort-agent -n 20    # check why the agent has not restored the file"
@@ -132,6 +133,13 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         "the disk is full",
         "on {host}: df -h /var/lib /var/log; du -xh /var --max-depth=3 | sort -h | tail",
         "Linux: ENOSPC",
+    ),
+    CrashSignature(
+        (*KUBELET, *RUNTIMES),
+        r"input/output error|read-only file system",
+        "the disk or its file system has failed",
+        "on {host}: dmesg | tail -n 20    # repair the file system or replace the disk, then reboot",
+        "Linux: EIO, EROFS",
     ),
     CrashSignature(
         ALL,
@@ -272,16 +280,40 @@ def explain(component: str, lines: Sequence[str]) -> CrashSignature | None:
 
 
 def termination_log(component: str, lines: Iterable[str]) -> tuple[str, ...]:
-    """Return the lines that best explain a crash: those up to the last recognized line, or else the last lines.
+    """Return the lines that best explain a crash: those up to the last recognized line, or else the last error.
 
     Go stack traces are dropped because they do not help an operator.
     """
-    messages = [
-        line.partition(',"stacktrace"')[0].rstrip()[:MAX_LINE_LENGTH] for line in lines if not _TRACE.match(line)
-    ]
+    messages = [line[:MAX_LINE_LENGTH] for line in _messages(lines)]
     known = [index for index, line in enumerate(messages) if explain(component, [line])]
+    known = known or [index for index, line in enumerate(messages) if not _NO_ERROR.search(line)]
     end = known[-1] + 1 if known else len(messages)
     return tuple(messages[max(0, end - MAX_LINES) : end])
 
 
-_TRACE = re.compile(r"\s*$|\t|goroutine \d|created by |\[signal |[\w./*()\[\]-]+\(.*\)$|exit status \d")
+def errors(lines: Iterable[str]) -> tuple[str, ...]:
+    """Return the last MAX_LINES lines of a log that are neither below the level "error" nor part of a stack trace."""
+    return tuple(line for line in _messages(lines) if not _NO_ERROR.search(line))[-MAX_LINES:]
+
+
+def blames_the_host(lines: Iterable[str]) -> bool:
+    """Return whether an error names a fault of the host, such as a full disk. It then proves no damage to a file."""
+    return any(_HOST_FAULT.search(line) for line in lines)
+
+
+def _messages(lines: Iterable[str]) -> list[str]:
+    return [line.partition(',"stacktrace"')[0].rstrip() for line in lines if not _TRACE.match(line)]
+
+
+_TRACE = re.compile(
+    r"\s*$|\t|goroutine \d|created by |\[signal |[\w./*()\[\]%-]+\(.*\)$|exit status \d|runtime stack:|\w+ +0x\w+$"
+)
+_NO_ERROR = re.compile(
+    r'^[IW]\d{4} |^time="[^"]*" level=(trace|debug|info|warn)|^\{"level":"(debug|info|warn)"|^\{"ts":.*,"v":\d'
+)
+"""The levels below "error" in klog, logrus, zap and Kubernetes' JSON format."""
+_HOST_FAULT = re.compile(
+    r"no space left on device|disk quota exceeded|input/output error|read-only file system|structure needs cleaning"
+    r"|permission denied|operation not permitted|too many open files|cannot allocate memory|out of memory"
+    r"|\btimeout\b|timed out|deadline exceeded"
+)

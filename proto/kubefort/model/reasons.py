@@ -51,3 +51,6 @@ RESTORED_AT_START = "RestoredAtStart"
 """The resource differed from an unchanged spec when the agent started, as kernel settings do after a reboot."""
 
 APPLIED = (CHANGE_APPLIED, DRIFT_REPAIRED, RESTORED_AT_START)
+
+STATE_MOVED_ASIDE = "StateMovedAside"
+"""The reason of the event for damaged state that the agent moved aside, so that its component rebuilds it."""

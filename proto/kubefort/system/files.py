@@ -126,6 +126,14 @@ def set_aside(path: Path, name: str) -> Path:
     return target
 
 
+def move(path: Path, target: Path) -> None:
+    """Rename a file or directory durably within one file system, and create the missing parents of `target`."""
+    make_directory(target.parent)
+    os.replace(path, target)
+    sync_directory(target.parent)
+    sync_directory(path.parent)
+
+
 def visible(directory: Path) -> list[str]:
     """Return the sorted names in a directory, without dot files and lost+found, which the kubelet and etcd ignore."""
     names = (path.name for path in directory.iterdir()) if directory.is_dir() else ()

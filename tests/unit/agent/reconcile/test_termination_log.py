@@ -28,9 +28,17 @@ def spec(mode: RunMode = "static-pod") -> NodeSpec:
     return NodeSpec(1, cluster, Node("cp1", "192.0.2.1", "control-plane"), "node")
 
 
-def entry(message: str) -> str:
+def entry(message: str, **fields: str) -> str:
     """Return a journal entry as journalctl prints it."""
-    return json.dumps({"__CURSOR": "s=1", "__REALTIME_TIMESTAMP": "5000000", "MESSAGE": message})
+    return json.dumps({"__CURSOR": "s=1", "__REALTIME_TIMESTAMP": "5000000", "MESSAGE": message, **fields})
+
+
+def run(id: str, *lines: str, failed: bool = True) -> str:
+    """Return the journal entries of one run of a unit, with systemd's messages around them."""
+    systemd = {"_PID": "1", "INVOCATION_ID": id}
+    end = [entry("Failed with result 'exit-code'.", UNIT_RESULT="exit-code", **systemd)] if failed else []
+    own = (entry(line, _PID="7", _SYSTEMD_INVOCATION_ID=id) for line in lines)
+    return "\n".join((entry("Started.", **systemd), *own, *end))
 
 
 async def test_static_pod_logs_of_recent_runs_are_read_in_order(host: Host, place: Place) -> None:
@@ -53,7 +61,7 @@ async def test_unit_log_is_read_from_the_journal(host: Host, binaries: FakeBinar
 
 async def test_containerd_is_reported_if_it_caused_kubelet_to_exit(host: Host, binaries: FakeBinaries) -> None:
     said = {
-        "--unit=containerd.service": entry("containerd: failed to load TOML: /a"),
+        "--unit=containerd.service": run("a", "containerd: an error without a signature"),
         "--unit=kubelet.service": entry("validate CRI v1 runtime API"),
     }
     binaries.add("journalctl", f"print(next(said for unit, said in {said!r}.items() if unit in argv))")
@@ -61,6 +69,24 @@ async def test_containerd_is_reported_if_it_caused_kubelet_to_exit(host: Host, b
         spec(), (Condition("kubelet", False), Condition("etcd", True))
     )
     assert [(each.name, each.ok) for each in found] == [("kubelet", False), ("etcd", True), ("containerd", False)]
+
+
+@pytest.mark.parametrize("name", ["kubelet", "containerd", "docker"])
+@pytest.mark.parametrize(
+    ("journal", "log"),
+    [
+        ([run("a", "no space left on device"), run("b", "why"), run("c", "I0101 starting", failed=False)], ("why",)),
+        ([run("a", "E0101 why", "I0101 stopping", 'time="1" level=info msg=bye')], ("E0101 why",)),
+        ([run("a", "panic: why", "", "goroutine 1 [running]:", "main.main()", "\tmain.go:1")], ("panic: why",)),
+        ([run("a")], ("Started.", "Failed with result 'exit-code'.")),
+    ],
+)
+async def test_unit_log_ends_with_its_own_last_error(
+    host: Host, binaries: FakeBinaries, name: str, journal: list[str], log: tuple[str, ...]
+) -> None:
+    binaries.add("journalctl", f"print(*{journal!r}, sep=chr(10)) if '--unit={name}.service' in argv else None")
+    (found,) = await TerminationLogs(host.root, first=0.0).add(spec(), (Condition(name, False),))
+    assert found.log == log
 
 
 async def test_healthy_or_hung_component_has_no_termination_log(host: Host, place: Place) -> None:
