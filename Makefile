@@ -185,9 +185,9 @@ e2e-all: deb apt-test ## Run all parity, container and slow integration tests (r
 	@$(RECORD) e2e-all $(FILES)
 
 .PHONY: soak
-soak: deb ## Cut power at random under write load (root); variables: CUTS (30), MODE (static-pod), SEED
+soak: deb ## Cut power at random under a database and rollouts; the last line is JSON (root); variables: CUTS (30), MODE, SEED
 	$(NEEDS_ROOT)
-	@$(RECORD) soak
+	@code=0; $(RECORD) --again soak || code=$$?; sed -n '/^Result of /,$$p' build/results/tools/soak.log; exit $$code
 
 .PHONY: results
 results: $(READY) ## Show the record of the slow suites; fail unless everything has passed on this code or has a reason

@@ -34,6 +34,14 @@ RestartSec=10
 [Install]
 WantedBy=multi-user.target
 """
+NETWORK = """[Unit]
+After=network.target
+[Service]
+Type=oneshot
+{commands}
+[Install]
+WantedBy=multi-user.target
+"""
 CNI = """{{"cniVersion": "0.3.1", "name": "peer", "plugins": [
  {{"type": "bridge", "bridge": "cni0", "isGateway": true, "ipMasq": false, "hairpinMode": true,
   "ipam": {{"type": "host-local", "ranges": [[{{"subnet": "{subnet}"}}]], "routes": [{{"dst": "0.0.0.0/0"}}]}}}},
@@ -104,12 +112,19 @@ class KubeadmCluster:
         host.write("/etc/systemd/system/kubelet.service", KUBELET)
         host.run("systemctl", "daemon-reload")
         host.run("systemctl", "enable", "kubelet")
-        for name in ("net.ipv4.ip_forward", "net.bridge.bridge-nf-call-iptables"):
-            host.run("sysctl", "-w", f"{name}=1")
         host.write("/etc/cni/net.d/10-peer.conflist", CNI.format(subnet=self.subnet(host)))
-        for other in self.hosts:
-            if other != host:
-                host.run("ip", "route", "replace", self.subnet(other), "via", other.address)
+        for command in self._network_commands(host):
+            host.run(*command.split())
+
+    def _network_commands(self, host: Host) -> list[str]:
+        routes = (f"ip route replace {self.subnet(other)} via {other.address}" for other in self.hosts if other != host)
+        return ["sysctl -w net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=1", *routes]
+
+    def keep_network(self, host: Host) -> None:
+        """Restore the pod network's sysctls and routes at every boot, as a host's own network settings would."""
+        commands = "\n".join(f"ExecStart={command}" for command in self._network_commands(host))
+        host.write("/etc/systemd/system/pod-network.service", NETWORK.format(commands=commands))
+        host.run("systemctl", "enable", "pod-network")
 
     def build(self) -> None:
         """Run `kubeadm init`, then join control planes one at a time (as kubeadm advises) and workers concurrently."""
