@@ -10,6 +10,7 @@ from datetime import datetime
 from pathlib import Path
 
 from kubefort.errors import KubefortError
+from kubefort.system import files
 from kubefort.system.process import CommandFailed, Output, run
 
 from kubefort_agent.host import processes
@@ -19,6 +20,7 @@ from kubefort_agent.host.digest import fingerprint
 NAMESPACE = "k8s.io"
 RECORDS = "io.containerd.metadata.v1.bolt/meta.db"
 BLOBS = "io.containerd.content.v1.content/blobs"
+TASKS = "io.containerd.runtime.v2.task"
 PINNED = "io.cri-containerd.pinned=pinned"
 DURABLE = "kubefort.io/import=durable"
 """Label of an image that is fully synced to disk. PINNED is not enough: containerd pins the sandbox image itself."""
@@ -136,6 +138,14 @@ class Containerd:
     async def namespaces(self) -> list[str]:
         """Return the names of all containerd namespaces. Raises KubefortError if containerd does not respond."""
         return (await self._ctr("namespaces", "ls", "--quiet")).split()
+
+    async def containers(self) -> set[str]:
+        """Return the IDs of all containers and sandboxes, running or not. Raises KubefortError."""
+        return {*(await self._ctr("containers", "ls", "-q")).split()}
+
+    def tasks(self) -> set[str]:
+        """Return the IDs of the containers and sandboxes that may be running. This does not ask containerd."""
+        return {*files.visible(self.root / locations(self.root).state.lstrip("/") / TASKS / NAMESPACE)}
 
     async def remove_image(self, ref: str) -> None:
         """Remove an image. Also remove the CRI plugin's reference by ID if the image has no other name."""

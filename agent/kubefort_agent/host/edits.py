@@ -16,9 +16,8 @@ import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.model.document import decode, encode
 from kubefort.system import files
-from kubefort.system.paths import STATE
+from kubefort.system.paths import EDITS
 
-RECORDS = STATE / "edits"
 MAX_BYTES = 1 << 20
 
 Key = tuple[str, ...]
@@ -121,7 +120,7 @@ class Edits:
 
     def __init__(self, root: Path, name: str, syntax: Syntax) -> None:
         self._root, self._syntax = root, syntax
-        self.path = root / str(RECORDS / f"{name}.json").lstrip("/")
+        self.path = root / str(EDITS / f"{name}.json").lstrip("/")
         stored = self.path.read_bytes() if self.path.exists() else b"{}"
         self.records = decode(stored, dict[str, Record], str(self.path))
 
@@ -176,7 +175,7 @@ class Edits:
         missing = tuple(str(each) for each in Path(path).parents if not local(self._root, str(each)).exists())
         created = earlier.created if earlier else missing
         self.records[path] = Record(self.original(path), text, read(self._root, path), mode, created, private)
-        files.write(self.path, encode(self.records), 0o600)
+        files.write_twice(self.path, encode(self.records), 0o600)
         if private and file.exists():
             file.chmod(mode & 0o700)
         files.rewrite(file, text, mode & 0o700 if private else mode)
@@ -199,6 +198,7 @@ class Edits:
                 file.chmod(record.mode)
             for directory in record.created:
                 _remove_if_empty(local(self._root, directory))
+        files.remove(files.copy_of(self.path))
         files.remove(self.path)
         _remove_if_empty(self.path.parent)
 

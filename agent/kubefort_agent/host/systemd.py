@@ -119,15 +119,21 @@ def watched_paths(name: str) -> tuple[Path, ...]:
     return RUNNING / f"invocation:{name}", UNITS / "multi-user.target.wants" / name, UNITS / name
 
 
+def invocation(name: str, root: Path) -> str:
+    """Return the ID of the unit's current run, or "" if it is stopped."""
+    try:
+        return os.readlink(root / str(RUNNING).lstrip("/") / f"invocation:{name}")
+    except OSError:
+        return ""
+
+
 def change_token(name: str, root: Path) -> object:
     """Return a value that changes when a unit is restarted, enabled, disabled or edited, or None if it is stopped."""
     units = root / str(UNITS).lstrip("/")
-    try:
-        invocation = os.readlink(root / str(RUNNING).lstrip("/") / f"invocation:{name}")
-    except OSError:
+    if not (run_id := invocation(name, root)):
         return None
     wants = tuple(sorted(str(link) for link in units.glob(f"*.wants/{name}")))
-    return invocation, wants, fingerprint(units / name), fingerprint(units / f"{name}.d")
+    return run_id, wants, fingerprint(units / name), fingerprint(units / f"{name}.d")
 
 
 def _parse(block: str) -> UnitState:

@@ -30,6 +30,8 @@ class Ledger:
             try:
                 entries = decode(path.read_bytes(), tuple[Entry, ...], str(path))
             except InvalidInput as error:
+                if files.is_torn(path.read_bytes()):
+                    raise InvalidInput(f"{path} is damaged", "run `kfctl doctor` on this host for the fix") from error
                 raise InvalidInput(
                     error.message,
                     "install the kubefort-agent version that wrote this file; do not delete the file, or a reset "
@@ -58,5 +60,5 @@ class Ledger:
 
     def _replace(self, entries: dict[str, Entry]) -> None:
         """Write to disk first, so that an entry that could not be written (full disk) does not count as recorded."""
-        files.write(self._path, encode(tuple(entries.values())), 0o600)
+        files.write_twice(self._path, encode(tuple(entries.values())), 0o600)
         self._entries = entries

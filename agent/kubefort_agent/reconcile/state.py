@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from pathlib import Path
 
@@ -10,7 +11,9 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.model.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.model.document import decode, encode
 from kubefort.model.spec import NodeSpec
-from kubefort.system import files, log
+from kubefort.system import files, log, paths
+
+from kubefort_agent.host import Host
 
 _log = log.get("spec")
 
@@ -44,7 +47,7 @@ class SpecFile:
         """Return whether this host has ever been in sync with exactly this spec, even before an agent restart."""
         if self._reached is None or self._reached[0] is not spec:
             try:
-                found = self._mark.read_text()
+                found = self._mark.read_text(errors="replace")
             except FileNotFoundError:
                 found = ""
             self._reached = (spec, found == _digest(spec))
@@ -78,9 +81,19 @@ class SpecFile:
         _refuse_paths(spec)
         if spec == self.spec:
             return False
-        files.write(self._path, encode(spec), 0o600)
+        files.write_twice(self._path, encode(spec), 0o600)
         self.spec = spec
         return True
+
+
+def mend_records(host: Host) -> list[Path]:
+    """Restore the damaged ones of the agent's records that have a copy, and return their paths."""
+    edits = (paths.EDITS / each.name for each in host.path(paths.EDITS).glob("*.json"))
+    mended = []
+    for path in (paths.SPEC, paths.LEDGER, *edits):
+        with contextlib.suppress(OSError):  # the agent must start on a full disk
+            mended += [path] if files.mend(host.path(path)) else []
+    return mended
 
 
 def _refuse_paths(spec: NodeSpec) -> None:

@@ -48,6 +48,8 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
         return pem[:middle], pem[middle:]
     # An external CA may take days to sign, so the CSR must stay the same between attempts.
     pending = cached.with_suffix(f".{hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]}.request")
+    if pending.exists() and files.is_torn(pending.read_bytes()):
+        files.remove(pending)
     if pending.exists():
         key, request = decode(pending.read_bytes(), tuple[bytes, str], str(pending))
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,7 +35,8 @@ def held(host: Host, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
 class Secret(Resource):
     """A file that contains a secret. A copy in CACHE_DIRECTORY restores it while the coordinator is unreachable.
 
-    Other content is never overwritten: it is first copied to REPLACED.
+    Other content is never overwritten: it is first copied to REPLACED. A copy that no longer has the digest with which
+    it was fetched is damaged. It is restored from the file, or fetched again, and never replaces the file.
 
     Attributes:
         sha256: The digest of the expected content. If empty, the first content that was fetched is kept.
@@ -64,10 +66,18 @@ class Secret(Resource):
             return (f"{self.path}: secret {self.name} has not been fetched yet",)
         if self._is_stale(content):
             return (f"{self.path}: secret {self.name} has been replaced",)
+        if self._is_damaged(host, content):
+            return (f"{self.cache_path}: is damaged",)
         return difference(host.path(self.path), self.path, content, self.mode, secret=True)
 
     async def apply(self, host: Host) -> None:
-        cached = host.path(self.cache_path)
+        cached, file = host.path(self.cache_path), host.path(self.path)
+        if cached.exists() and self._is_damaged(host, cached.read_bytes()):
+            if file.is_file() and not self._is_damaged(host, file.read_bytes()):
+                self._replace(host, cached, file.read_bytes(), 0o600)
+            else:  # other resources read the copy, and must not use it until it is fetched again
+                self._keep(host, cached.read_bytes())
+                files.remove(cached)
         if not cached.exists() or self._is_stale(cached.read_bytes()):
             content = await host.source.secret(self.name)
             if self._is_stale(content):
@@ -76,16 +86,34 @@ class Secret(Resource):
                     "wait for the agent to retry with the next spec",
                 )
             files.make_directory(host.path(CACHE_DIRECTORY), 0o700)
+            files.link(host.path(self._digest_link), _short_digest(content))
             self._replace(host, cached, content, 0o600)
-        self._replace(host, host.path(self.path), cached.read_bytes(), self.mode)
+        self._replace(host, file, cached.read_bytes(), self.mode)
 
     def _replace(self, host: Host, path: Path, content: bytes, mode: int) -> None:
         if path.is_file() and (old := path.read_bytes()) != content:
-            files.write(host.path(REPLACED / f"{self.name}.{hashlib.sha256(old).hexdigest()[:16]}"), old, 0o600)
+            self._keep(host, old)
         files.write(path, content, mode)
+
+    def _keep(self, host: Host, old: bytes) -> None:
+        files.write(host.path(REPLACED / f"{self.name}.{hashlib.sha256(old).hexdigest()[:16]}"), old, 0o600)
 
     def _is_stale(self, content: bytes) -> bool:
         return bool(self.sha256) and hashlib.sha256(content).hexdigest() != self.sha256
 
+    @property
+    def _digest_link(self) -> Path:
+        """A link keeps its short target in the inode, so the digest outlasts the loss of all data blocks."""
+        return self.cache_path.with_name(f".{self.cache_path.name}.sha256")
+
+    def _is_damaged(self, host: Host, content: bytes) -> bool:
+        link = host.path(self._digest_link)
+        is_expected = bool(self.sha256) and not self._is_stale(content)
+        return not is_expected and link.is_symlink() and os.readlink(link) != _short_digest(content)
+
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (before(host, self.path), RestoreFile(str(self.cache_path)))
+        return (before(host, self.path), RestoreFile(str(self.cache_path)), RestoreFile(str(self._digest_link)))
+
+
+def _short_digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:32]

@@ -14,10 +14,11 @@ from kubefort.model import support
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.log import LogQuery
+from kubefort.model.reasons import RESTORED_AT_START
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.pki import enrolment_state
-from kubefort.system import log, paths
+from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
 from kubefort_agent import runmodes
@@ -28,7 +29,9 @@ from kubefort_agent.reconcile.bgpwatch import BgpWatch
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
 from kubefort_agent.reconcile.healthwatch import HealthWatch
+from kubefort_agent.reconcile.kubeletwatch import KubeletWatch
 from kubefort_agent.reconcile.ledger import Ledger
+from kubefort_agent.reconcile.leftoverwatch import LeftoverWatch
 from kubefort_agent.reconcile.loop import Desired, Preflight, Reconciler
 from kubefort_agent.reconcile.neighborwatch import watch_neighbor_limit
 from kubefort_agent.reconcile.rebootwatch import watch_reboot_required
@@ -36,7 +39,7 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.runtimewatch import RuntimeWatch
 from kubefort_agent.reconcile.service_forwarding import ForwardingWatch
 from kubefort_agent.reconcile.servicewatch import ServiceWatch
-from kubefort_agent.reconcile.state import SpecFile
+from kubefort_agent.reconcile.state import SpecFile, mend_records
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.resources import secret
 from kubefort_agent.service import coordinator_address
@@ -64,9 +67,13 @@ class Agent:
         certificate = self._identity / "tls.crt"
         if not certificate.exists():
             raise Unavailable("this host has not joined a fleet", "run `kfctl join` with a token from the coordinator")
-        self.name = common_name(certificate)
+        mended = mend_records(host)
         self._specs = SpecFile(host.path(paths.SPEC))
+        spec = self._specs.spec  # with a damaged certificate, the agent cannot connect but still manages the host
+        self.name = spec.node.name if spec and files.is_torn(certificate.read_bytes()) else common_name(certificate)
         self._report = Report(self.name, root)
+        for path in mended:
+            self._report.event(RESTORED_AT_START, f"{path}: was damaged, and restored from its copy", kind="Warning")
         host.event = lambda reason, message, lines: self._report.event(reason, message, diff=lines, kind="Warning")
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
@@ -150,6 +157,8 @@ class Agent:
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),
+                KubeletWatch(lambda: self._specs.spec, self._host).run(),
+                LeftoverWatch(lambda: self._specs.spec, self._host).run(),
                 self._health.run(),
                 watch_reboot_required(self._report),
                 watch_neighbor_limit(self._report, self._host),

@@ -10,7 +10,7 @@ import json
 import re
 from typing import Any
 
-from kubefort.errors import KubefortError
+from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.kubeadm.flags import loopback
@@ -31,7 +31,11 @@ _log = log.get("link")
 
 def known(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     """Return the addresses (host:port) to try. A host that has lost its address first looks for its own coordinator."""
-    configured = config.load(host.path(paths.AGENT_CONFIG)).coordinator
+    try:
+        configured = config.load(host.path(paths.AGENT_CONFIG)).coordinator
+    except InvalidInput as error:  # the agent still tries the control-plane hosts
+        _log.error("cannot read the coordinator's address; run `kfctl reconnect ADDRESS`", error=error.message)
+        configured = ()
     if spec is not None and host.path(paths.COORDINATOR).exists() and spec.node.address not in facts.addresses():
         return (host_port(loopback(spec.node.address), paths.FLEET_PORT), *configured)
     return configured

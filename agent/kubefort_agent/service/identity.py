@@ -41,9 +41,7 @@ def _read(certificate: Path, _: object) -> dict[str, Any]:
     try:
         return dict(ssl._ssl._test_decode_cert(str(certificate)))  # type: ignore[attr-defined]
     except (ssl.SSLError, OSError) as error:
-        raise InvalidInput(
-            f"{certificate} is not a certificate: {error}", "run `kfctl join` to join this host again"
-        ) from error
+        raise InvalidInput(f"{certificate} is not a certificate: {error}", readmission_hint("HOST")) from error
 
 
 def common_name(certificate: Path) -> str:

@@ -22,7 +22,8 @@ from kubefort.system.process import CommandFailed, run
 from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
-from kfctl.local.enrolment import check_valid, lost_address
+from kfctl.local import damaged_files
+from kfctl.local.enrolment import check_valid, lost_address, stored_spec
 from kfctl.output.status import coverage
 
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
@@ -46,13 +47,17 @@ async def examine(
         require_found(overview)
         if overview.health and overview.health.max_age and not quiet:
             click.echo(f"Checked {coverage(overview.health)}.", err=True)
-    return (*found, *await examine_host(config))
+    local = await examine_host(config)
+    damage = [each for each in local if each.reason == Reason.FILE_DAMAGED]  # it may be the cause of all others
+    return (*damage, *found, *(each for each in local if each not in damage))
 
 
 async def examine_host(config: Path, *, components: bool = False) -> tuple[Problem, ...]:
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
     found = await _components() if components else []
-    return (*found, *await _services(), *_host_certificate(), *_operator_certificate(config))
+    spec = stored_spec()
+    damage = damaged_files.problems(spec, spec.node.name if spec else "HOST")
+    return (*damage, *found, *await _services(), *_host_certificate(), *_operator_certificate(config))
 
 
 async def _components() -> list[Problem]:

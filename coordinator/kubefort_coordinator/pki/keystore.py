@@ -183,6 +183,8 @@ class Pki:
         """Return a server's key and certificate chain (PEM). Without `key`, the one that is stored on disk is used."""
         ca, name = self._trusted()[0], f"{_versioned('pki/server', self._fleet().version)}.key"
         if not key:
+            if (path := self._directory / name).exists() and files.is_torn(path.read_bytes()):
+                files.remove(path)  # clients trust the CA, so any key will do
             self._make(name, identity.new_key)
             key = self._read(name).decode()
         dns = [identity.SERVER_NAME, "localhost", socket.gethostname().lower()]
@@ -335,13 +337,14 @@ class Pki:
 
     def _read(self, name: str) -> bytes:
         path = self._directory / name
+        hint = "restore it from a backup; control-plane hosts keep the cluster's keys in /var/lib/kubefort/secrets"
         try:
-            return path.read_bytes()
+            content = path.read_bytes()
         except FileNotFoundError as error:
-            raise KubefortError(
-                f"{path} is missing and cannot be regenerated",
-                "restore it from a backup; control-plane hosts keep the cluster's keys in /var/lib/kubefort/secrets",
-            ) from error
+            raise KubefortError(f"{path} is missing and cannot be regenerated", hint) from error
+        if name.startswith("pki/") and content and files.is_torn(content):  # the key of an external CA is empty
+            raise KubefortError(f"{path} is damaged and cannot be regenerated", hint)
+        return content
 
     def _make_ca(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> CertificateAuthority:
         """Create a CA if it is missing. A key left by a crash is reused; a certificate without its key is an error."""

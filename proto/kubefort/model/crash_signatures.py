@@ -251,6 +251,13 @@ SIGNATURES: tuple[CrashSignature, ...] = (
     ),
     CrashSignature(
         KUBELET,
+        r"please drain (this )?node and (delete|remove)",
+        "a checkpoint is damaged or does not fit the host, and the agent has not healed it",
+        "on {host}: move the file that the error names out of /var/lib/kubelet    # the kubelet creates a new one",
+        "pkg/kubelet/cm/cpumanager/state/state_checkpoint.go",
+    ),
+    CrashSignature(
+        KUBELET,
         r"unable to load bootstrap kubeconfig",
         "the kubelet kubeconfig is missing",
         NOT_RESTORED,
@@ -301,6 +308,27 @@ def blames_the_host(lines: Iterable[str]) -> bool:
     return any(_HOST_FAULT.search(line) for line in lines)
 
 
+def paths_below(directory: str, lines: Iterable[str]) -> set[str]:
+    """Return the paths inside `directory` that the lines name."""
+    pattern = re.compile(rf"(?<![\w./-]){re.escape(directory)}(?:/[\w~-]+(?:\.[\w~-]+)*)+")
+    return {path for line in lines for path in pattern.findall(line)}
+
+
+def rejects_checkpoint(errors: Sequence[str], path: str) -> bool:
+    """Return whether the kubelet's last errors say that the file at `path` is a checkpoint which it cannot use.
+
+    They give the path of a "checkpoint". Or the file is called NAME_state, and they give its name or, as for a state
+    that does not fit the machine, only that of its manager (pkg/kubelet/cm/container_manager_linux.go).
+    """
+    directory, _, name = path.rpartition("/")
+    lines = [line for line in errors if path in paths_below(directory, [line]) and _CHECKPOINT.search(line)]
+    if name.endswith("_state") and any(_STATE.search(line) for line in errors):
+        manager = name.removesuffix("_state").replace("_", " ")
+        names = (name, f"start {manager} error") if name.endswith("_manager_state") else (name,)
+        lines += [line for line in errors if any(re.search(rf"(?<![\w.-]){re.escape(n)}\b", line) for n in names)]
+    return bool(lines) and not blames_the_host(lines)
+
+
 def _messages(lines: Iterable[str]) -> list[str]:
     return [line.partition(',"stacktrace"')[0].rstrip() for line in lines if not _TRACE.match(line)]
 
@@ -312,6 +340,8 @@ _NO_ERROR = re.compile(
     r'^[IW]\d{4} |^time="[^"]*" level=(trace|debug|info|warn)|^\{"level":"(debug|info|warn)"|^\{"ts":.*,"v":\d'
 )
 """The levels below "error" in klog, logrus, zap and Kubernetes' JSON format."""
+_CHECKPOINT = re.compile(r"(?i)\bcheckpoint\b")
+_STATE = re.compile(r"(?i)\b(checkpoint|state)\b")
 _HOST_FAULT = re.compile(
     r"no space left on device|disk quota exceeded|input/output error|read-only file system|structure needs cleaning"
     r"|permission denied|operation not permitted|too many open files|cannot allocate memory|out of memory"

@@ -151,6 +151,7 @@ class Reason(enum.StrEnum):
     COORDINATOR_UNAVAILABLE = "CoordinatorUnavailable"
     NO_BUNDLE = "NoBundle"
     UNIT_NOT_RUNNING = "UnitNotRunning"
+    FILE_DAMAGED = "FileDamaged"
     OPERATOR_CERTIFICATE_EXPIRING = "OperatorCertificateExpiring"
 
 

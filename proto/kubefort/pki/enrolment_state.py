@@ -23,7 +23,8 @@ def clear_enrolment(root: Path = Path("/")) -> None:
         return root / str(path).lstrip("/")
 
     shutil.rmtree(below(paths.ARTIFACTS), ignore_errors=True)
-    files.remove(below(paths.LEDGER))
+    for path in (files.copy_of(paths.SPEC), files.copy_of(paths.LEDGER), paths.LEDGER):
+        files.remove(below(path))
     files.remove(below(paths.ROUTES))
     files.remove(below(paths.PACE))
     try:

@@ -209,11 +209,13 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path) -> Identity:
-        """Read the files that `save` wrote. Raises Unavailable if they are missing."""
+        """Read the files that `save` wrote. Raises Unavailable if they are missing or damaged."""
         try:
-            found = [(directory / name).read_text() for name in ("tls.key", "tls.crt", "ca.crt")]
+            found = [(directory / name).read_text(errors="replace") for name in ("tls.key", "tls.crt", "ca.crt")]
             with contextlib.suppress(FileNotFoundError):
                 found = json.loads((directory / PENDING).read_text())
+            if any(files.is_torn(each.encode()) for each in found):
+                raise Unavailable(f"the client certificate in {directory} is damaged", "run `kfctl doctor` for the fix")
             return cls(*found)
         except FileNotFoundError as error:
             raise Unavailable(

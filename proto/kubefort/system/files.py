@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
+import json
 import os
+import re
 import tempfile
 from pathlib import Path
 
@@ -27,6 +29,19 @@ def sha256(path: Path) -> str:
         while chunk := file.read(1 << 20):
             digest.update(chunk)
     return digest.hexdigest()
+
+
+def is_torn(content: bytes) -> bool:
+    """Return whether a text file shows the marks of a lost write: it is empty, has zeros, or is partial PEM or JSON."""
+    if not content or b"\0" in content:
+        return True
+    if not content.startswith((b"{", b"[")):
+        return content.count(b"-----BEGIN ") > len(re.findall(rb"-----END [\w ]+-----", content))
+    try:
+        json.loads(content)
+    except (ValueError, RecursionError):
+        return True
+    return False
 
 
 def sync_directory(directory: Path) -> None:
@@ -76,6 +91,33 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
             temporary.unlink()
         raise
     sync_directory(path.parent)
+
+
+def copy_of(path: Path) -> Path:
+    """Return where `write_twice` keeps the second copy of a file."""
+    return path.with_name(f"{path.name}.copy")
+
+
+def write_twice(path: Path, content: bytes, mode: int) -> None:
+    """Write a text file that cannot be rebuilt, and a copy for `mend`. The copy is never the older of the two."""
+    write(copy_of(path), content, mode)
+    write(path, content, mode)
+
+
+def mend(path: Path) -> bool:
+    """Restore a torn file from its copy, and return whether that was done. Otherwise make the copy match the file."""
+    copy = copy_of(path)
+    if not path.exists():
+        remove(copy)
+        return False
+    content, spare = path.read_bytes(), copy.read_bytes() if copy.exists() else b""
+    if not is_torn(content):
+        if spare != content:
+            write(copy, content, 0o600)
+    elif not is_torn(spare):
+        write(path, spare, 0o600)
+        return True
+    return False
 
 
 def rewrite(path: Path, content: bytes, mode: int = 0o644) -> None:

@@ -32,6 +32,7 @@ SPEC = STATE / "spec.json"
 ROUTES = STATE / "routes.json"
 PACE = STATE / "pace.json"
 LEDGER = STATE / "owned.json"
+EDITS = STATE / "edits"
 
 KUBERNETES = Path("/etc/kubernetes")
 PKI = KUBERNETES / "pki"
