@@ -99,6 +99,7 @@ nav:
       - concepts/service-addresses.md
       - concepts/bgp.md
       - concepts/data-retention.md
+      - concepts/damaged-files.md
       - concepts/glossary.md
   - Reference:
       - kfctl: reference/kfctl.md

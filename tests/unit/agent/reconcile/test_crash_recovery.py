@@ -129,7 +129,10 @@ async def test_host_converges_despite_kills_and_can_be_reset(ready: Host, monkey
     life.reconciler.accept(stage(generation=2, stage="absent"), "n1")
     await restart_until_in_sync(ready, life, monkeypatch)
     left = files_of(ready) - before
-    assert {each.removesuffix(".copy") for each in left} <= {"var/lib/kubefort/spec.json", "var/lib/kubefort/owned.json"}, left
+    assert {each.removesuffix(".copy") for each in left} <= {
+        "var/lib/kubefort/spec.json",
+        "var/lib/kubefort/owned.json",
+    }, left
 
 
 async def _nothing(host: Host) -> None:
