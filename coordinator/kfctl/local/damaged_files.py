@@ -33,7 +33,7 @@ def problems(spec: NodeSpec | None, host: str) -> Iterator[Problem]:
         move = f"{_STOP} && {_MOVE.format(paths.COORDINATOR)}"
         yield _problem([paths.REPLICA], why, move, "systemctl start kubefort-coordinator")
     if (damaged := _torn([paths.OPERATOR_CONFIG])) and os.path.exists(paths.DATABASE):
-        yield _problem(damaged, "kfctl cannot connect without it", f"rm {paths.OPERATOR_CONFIG} && kfctl init")
+        yield _problem(damaged, "the file holds your credentials", f"rm {paths.OPERATOR_CONFIG} && kfctl init")
     records = (paths.LEDGER, *sorted(paths.EDITS.glob("*.json")))
     if damaged := [path for path in _torn(records) if _torn([files.copy_of(path)]) or not files.copy_of(path).exists()]:
         yield _problem(
