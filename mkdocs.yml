@@ -37,6 +37,7 @@ nav:
       - Coordinator host lost: recovery/coordinator-lost.md
       - All hosts lost: recovery/all-hosts-lost.md
       - One host or etcd member lost: recovery/host-lost.md
+      - etcd has unexpected data: recovery/unexpected-data.md
       - etcd is full: recovery/etcd-full.md
       - Expired certificates: recovery/expired-certificates.md
       - Power outage: recovery/power-outage.md

@@ -328,6 +328,15 @@ groups:
           summary: "{{ $value }} Services get no address, because the pool is used up."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortserviceaddresspoolexhausted
 
+      - alert: KubefortEtcdDataUnexpected
+        expr: group by (job) (kubefort_problem{reason="EtcdDataUnexpected"})
+        for: 1m
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "etcd has older data, or the data of another cluster."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortetcddataunexpected
+
       # Snapshots are not judged while one is being saved, so these two rules look back further.
       - alert: KubefortSnapshotTooOld
         expr: |

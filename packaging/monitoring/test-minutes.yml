@@ -269,6 +269,16 @@ tests:
       - {expr: *firing , eval_time: 5m, exp_samples: []}
       - {expr: *firing , eval_time: 9m, exp_samples: [{labels: '{alertname="KubefortVirtualIPHeldTwice"}', value: 1}]}
 
+  - name: etcd has unexpected data
+    interval: 30s
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x60}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="EtcdDataUnexpected",severity="error"}', values: _x9 1x20}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 4m, exp_samples: []}
+      - {expr: *firing , eval_time: 7m, exp_samples: [{labels: '{alertname="KubefortEtcdDataUnexpected"}', value: 1}]}
+
   - name: BGP, with one alert for the hosts of a peer, and none for a host without a peer
     interval: 30s
     input_series:

@@ -19,6 +19,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
+from kfctl.actions.leaderless import is_replica
 from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
@@ -41,8 +42,8 @@ async def examine(
             if not await client.bundles():
                 found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
-        found = [Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "", error.hint), *await _components()]
-        found += await _own_address()
+        found = [Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, await _why_not_leading(), error.hint)]
+        found += (*await _components(), *await _own_address())
     else:
         require_found(overview)
         if overview.health and overview.health.max_age and not quiet:
@@ -73,6 +74,17 @@ async def _components() -> list[Problem]:
         for each in conditions
         if not each.ok
     ]
+
+
+async def _why_not_leading() -> str:
+    """Quote the status line of this host's coordinator, if it is one of several."""
+    if not is_replica():
+        return ""
+    try:
+        result = await run("systemctl", "show", _UNITS[0], "--property=StatusText", "--value", timeout=10)
+    except CommandFailed:
+        return ""
+    return result.stdout.strip() and f"the coordinator on this host says: {result.stdout.strip()}"
 
 
 async def _own_address() -> list[Problem]:

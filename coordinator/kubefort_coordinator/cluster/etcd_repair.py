@@ -24,9 +24,6 @@ A repair that an operator aborted or paused is never repeated."""
 STOP_PHASE = "stop-control-planes"
 """The first phase of a restore that stops something."""
 
-REVISION_INTERVAL_S = 600.0
-"""Seconds between two checks of the etcd revision."""
-
 
 def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
     """Return why the data of a host's member is unusable, according to its termination log; None if it is usable."""
@@ -92,23 +89,6 @@ async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArgum
         return None
     async with coordinator.etcd() as etcd:
         return DefragmentEtcdArguments() if await etcd.full_members() else None
-
-
-async def compare_revision(coordinator: Coordinator) -> None:
-    """Record a warning if the etcd revision has decreased: a quorum has older disks, or a snapshot was restored."""
-    record, now = coordinator.records.cluster(), coordinator.clock()
-    if record is None or not record.bootstrapped or 0 <= now - record.revision_time < REVISION_INTERVAL_S:
-        return
-    async with coordinator.etcd() as etcd:
-        revision = await etcd.revision()
-    if revision < record.revision:
-        message = (
-            f"the etcd revision decreased from {record.revision} to {revision}: an older disk or snapshot was "
-            "restored, and later writes are lost. If the newer disks still exist, stop the hosts and reattach them; "
-            "otherwise restart kubelet on every host, because it caches newer objects"
-        )
-        coordinator.events.record("", "EtcdRevisionRegressed", message, warning=True)
-    coordinator.publisher.update_cluster(revision=revision, revision_time=now)
 
 
 def _may_try(coordinator: Coordinator, host: str) -> bool:

@@ -148,6 +148,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),
         backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
         unconfirmed=coordinator.records.is_unconfirmed(),
+        data_problem=record.data_problem if record else "",
         store=coordinator.store_kind,
         address=coordinator.records.settings().address,
         moved=coordinator.records.settings().moved,

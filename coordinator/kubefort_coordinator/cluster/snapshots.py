@@ -20,7 +20,7 @@ from kubefort.system.paths import SNAPSHOTS
 from kubefort_coordinator.clients.etcd import snapshot_contents
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.etcd.snapshots import check, save
-from kubefort_coordinator.cluster import backup_file
+from kubefort_coordinator.cluster import backup_file, etcd_data
 from kubefort_coordinator.cluster.etcd_members import member_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired import version_overrides
@@ -115,7 +115,7 @@ def ensure_key(coordinator: Coordinator) -> None:
 async def create(coordinator: Coordinator, name: str = "", series: str = retention.MANUAL) -> SnapshotRecord:
     """Save a snapshot as `name`, or as the next of a series, and delete the expired ones.
 
-    Raises Unavailable if no member is healthy.
+    Raises Unavailable if no member is healthy, and Refused if etcd has unexpected data.
     """
     async with workspace(coordinator) as work:
         record = await take(coordinator, work / "snapshot.db", name, series)
@@ -129,6 +129,7 @@ async def take(coordinator: Coordinator, plain: Path, name: str = "", series: st
     version = coordinator.records.require_cluster().cluster.kubernetes_version
     async with coordinator.etcd() as etcd:
         source = await _healthy_endpoint(etcd)
+        await etcd_data.require_expected(coordinator, etcd)
         require_space_for(coordinator, (await etcd.status(source)).db_size)
         await save(etcd.snapshot(source), plain)
     found, name = await _examine(coordinator, plain), name or _free_name(coordinator, series)

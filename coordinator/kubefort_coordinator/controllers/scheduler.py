@@ -13,7 +13,7 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.system import log
 
-from kubefort_coordinator.cluster import backup_coverage, etcd_repair, replication, snapshots, vip
+from kubefort_coordinator.cluster import backup_coverage, etcd_data, etcd_repair, replication, snapshots, vip
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.services import keys
@@ -123,10 +123,11 @@ async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTE
     while True:
         await asyncio.sleep(every)
         coordinator.audit.flush()  # collects the entries of local commands
-        if coordinator.records.is_unconfirmed():
-            continue
         with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
-            await etcd_repair.compare_revision(coordinator)
+            await etcd_data.watch(coordinator)
+        # With unexpected data, even a rebuild does harm: the member that does not fit may have the only good data.
+        if (record := coordinator.records.cluster()) is not None and (record.unconfirmed or record.data_problem):
+            continue
         for kind, due in JOBS:
             try:
                 if (arguments := await due(coordinator)) is not None:

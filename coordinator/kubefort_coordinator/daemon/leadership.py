@@ -88,9 +88,9 @@ class LeaderElection:
                     if await self._participate(Replica(self.directory, self.config, config)):
                         move(self.directory, paths.REPLICA, paths.DATABASE)
                 except KubefortError as error:
-                    if error.message != self._last_error:
+                    if (why := "; ".join(filter(None, (error.message, error.hint)))) != self._last_error:
                         LOG.warning("cannot take part in leader election", error=str(error))
-                    self._last_error = error.message
+                    self._last_error = why
                     await asyncio.sleep(POLL_INTERVAL_S)
             else:
                 raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")

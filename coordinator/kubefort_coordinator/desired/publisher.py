@@ -50,7 +50,8 @@ _NOT_FOR_WORKERS = {
     for name in (
         *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "restarts", "health_baseline"),
         *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
-        *("etcd_token", "restored", "revision", "revision_time", "unconfirmed", "reverted_term"),
+        *("etcd_token", "restored", "unconfirmed", "reverted_term"),
+        *("revision", "revision_time", "data_id", "data_problem"),
     )
 }
 """The ClusterRecord fields that no worker's spec depends on, with their defaults."""

@@ -11,7 +11,7 @@ from kubefort_coordinator.operations import restore_cluster
 from kubefort_coordinator.operations.addresses import relocate, set_address
 from kubefort_coordinator.operations.apply import planner as apply
 from kubefort_coordinator.operations.certs import import_signed, renew, rotate, rotate_fleet_ca, rotate_snapshot_key
-from kubefort_coordinator.operations.etcd import defragment, rebuild, restore, snapshot
+from kubefort_coordinator.operations.etcd import accept_data, defragment, rebuild, restore, snapshot
 from kubefort_coordinator.operations.ha import confirm_restore, force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
 from kubefort_coordinator.operations.node import drain, fence, labels, power, power_settings, reboot
@@ -54,6 +54,7 @@ GROUPS: Mapping[str, tuple[OperationType, ...]] = {
         import_signed.OPERATION_TYPE,
         force_sync.OPERATION_TYPE,
         confirm_restore.OPERATION_TYPE,
+        accept_data.OPERATION_TYPE,
     ),
     "restore": (restore.OPERATION_TYPE, restore_cluster.OPERATION_TYPE, relocate.OPERATION_TYPE),
     "power": (power.OPERATION_TYPE, fence.OPERATION_TYPE),

@@ -28,6 +28,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
     """Return all problems, the most general first. `advice` adds the lasting risks of a cluster that works."""
     return (
         *_coordinator(overview),
+        *_etcd_data(overview),
         *_operations(overview),
         *_blocked(overview),
         *hosts.problems(overview),
@@ -58,6 +59,17 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
         what = "the restored coordinator state has not been confirmed"
         why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
         yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, "kfctl coordinator confirm")
+
+
+def _etcd_data(overview: Overview) -> Iterator[Problem]:
+    if overview.data_problem:
+        why = "no restore explains this; no snapshot is saved or expired, and nothing is scheduled, until you decide"
+        commands = ["if the right disks still exist, power off the control-plane hosts and reattach them"]
+        if newest := newest_snapshot(overview):
+            age = duration(max(0.0, overview.time - newest.created))
+            commands.append(f"or: kfctl etcd restore {newest.name} --discard-current-data    # {age} old")
+        commands.append("or, to keep the data that etcd has now: kfctl accept-data --etcd")
+        yield Problem(Reason.ETCD_DATA_UNEXPECTED, overview.data_problem, why, "\n".join(commands))
 
 
 def _even_members(overview: Overview) -> Iterator[Problem]:

@@ -16,6 +16,12 @@ class DefragmentEtcdArguments(Document, frozen=True):
     """Compact and defragment etcd, and clear its NOSPACE alarm."""
 
 
+class AcceptEtcdDataArguments(Document, frozen=True):
+    """Continue with the older or other data that etcd has. The coordinator fills in the `hosts` to wait for."""
+
+    hosts: tuple[str, ...] = ()
+
+
 class SnapshotArguments(Document, frozen=True):
     """Save and verify an etcd snapshot.
 

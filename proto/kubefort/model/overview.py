@@ -216,6 +216,7 @@ class Overview(Document, frozen=True):
         health: The result of a health check, if the caller requested one.
         redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
         unconfirmed: The state is from a backup, and waits for `kfctl coordinator confirm`.
+        data_problem: How the data in etcd differs from what the coordinator last saw there, or "".
         moved: The coordinator's host had another address before, which some agents may still use.
     """
 
@@ -242,6 +243,7 @@ class Overview(Document, frozen=True):
     unconfirmed: bool = False
     upgrading_to: str = ""
     moved: bool = False
+    data_problem: str = ""
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from kubefort.etcd.rpc_pb2 import KeyValue
 from kubefort.kubeadm.names import OWN_PROXY
 from kubefort.system import files
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus, NotInSync
@@ -59,6 +60,7 @@ class FakeEtcd:
         self.tries: dict[int, int] = {}
         self.log: list[str] = []
         self.leader = 1
+        self.keys: dict[str, KeyValue] = {}
 
     def found(self, cluster: Sequence[tuple[str, str]]) -> None:
         """Create the initial members, unless the cluster already exists."""
@@ -76,6 +78,15 @@ class FakeEtcd:
 
     async def revision(self) -> int:
         return 1
+
+    async def put(self, key: str, value: bytes) -> int:
+        revision = max((each.mod_revision for each in self.keys.values()), default=1) + 1
+        self.keys[key] = KeyValue(value=value, mod_revision=revision)
+        return revision
+
+    async def entry(self, key: str) -> KeyValue | None:
+        await self.members()  # a subclass may have no quorum
+        return self.keys.get(key)
 
     async def full_members(self) -> tuple[int, ...]:
         return ()

@@ -258,11 +258,15 @@ class EtcdClient:
 
     async def get(self, key: str) -> bytes | None:
         """Return a key's value, or None if the key does not exist."""
+        return found.value if (found := await self.entry(key)) is not None else None
+
+    async def entry(self, key: str) -> rpc_pb2.KeyValue | None:
+        """Return a key's value and the revision of its last write, from a linearizable read, or None."""
         request = rpc_pb2.RangeRequest(key=key.encode(), limit=1)
         response = await self._call_any(
             lambda channel: rpc_pb2_grpc.KVStub(channel).Range(request, timeout=self.timeout)
         )
-        return response.kvs[0].value if response.kvs else None
+        return response.kvs[0] if response.kvs else None
 
     async def snapshot(self, endpoint: str) -> AsyncIterator[bytes]:
         """Yield a snapshot of one member's database in chunks. The last 32 bytes are its SHA-256."""

@@ -17,7 +17,7 @@ from kubefort.model.etcd_operation import RestoreArguments
 from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
 
 from kubefort_coordinator.clients.etcd.snapshot_contents import ca_digests
-from kubefort_coordinator.cluster import etcd_repair, replication, snapshots
+from kubefort_coordinator.cluster import etcd_data, etcd_repair, replication, snapshots
 from kubefort_coordinator.cluster.etcd_members import peer_url
 from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.context import Coordinator
@@ -238,10 +238,7 @@ class RestoreEtcd(Phase):
                     host.name, etcd=msgspec.structs.replace(host.etcd, restore=None), restore_check=None
                 )
                 coordinator.publisher.update_cluster(restored=record.etcd_token, first=host.name, revision=revision)
-                for each in coordinator.records.hosts():  # a kubelet registers its node only when it starts
-                    coordinator.publisher.update_host(
-                        each.name, restarts={**each.restarts, "kubelet": now(coordinator)}
-                    )
+                accept_data(coordinator)
         return DONE
 
     def _source(self, coordinator: Coordinator) -> EtcdRestore:
@@ -266,6 +263,14 @@ class RestoreEtcd(Phase):
             cluster = msgspec.structs.replace(record.cluster, endpoint="")
             here = endpoint(cluster, node_of(cluster, host))
             coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, endpoint=here))
+
+
+def accept_data(coordinator: Coordinator) -> None:
+    """Continue with etcd's data. A kubelet registers its node, and forgets newer objects, only when it restarts."""
+    with coordinator.publisher.transaction():
+        etcd_data.accept(coordinator)
+        for each in coordinator.records.hosts():
+            coordinator.publisher.update_host(each.name, restarts={**each.restarts, "kubelet": now(coordinator)})
 
 
 @dataclass(frozen=True)

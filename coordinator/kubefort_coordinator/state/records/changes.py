@@ -60,6 +60,8 @@ class ClusterChanges(TypedDict, total=False):
     renew_before: float
     revision: int
     revision_time: float
+    data_id: str
+    data_problem: str
     store_epoch: int
     health_baseline: HealthBaseline | None
     overrides: dict[str, str]

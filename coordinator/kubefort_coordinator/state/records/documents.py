@@ -219,7 +219,9 @@ class ClusterRecord(Document, frozen=True):
         node_metadata: Host name → the labels and taints to apply when a removed host, or its replacement, joins.
         key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
         renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
-        revision: The etcd revision at `revision_time`. It decreases only if older data is restored.
+        revision: The etcd revision at which the marker `data_id` was last written, or etcd was last restored.
+        revision_time: When the marker was last written, in seconds since 1970; 0 if any data is accepted.
+        data_problem: How etcd's data differs from that, or "". See kubefort_coordinator.cluster.etcd_data.
         health_baseline: What the gates of planned maintenance compare with; see kubefort_coordinator.rollout.gate.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
@@ -248,6 +250,8 @@ class ClusterRecord(Document, frozen=True):
     renew_before: float = 0.0
     revision: int = 0
     revision_time: float = 0.0
+    data_id: str = ""
+    data_problem: str = ""
     store_epoch: int = 0
     health_baseline: HealthBaseline | None = None
     overrides: dict[str, str] = {}

@@ -119,8 +119,9 @@ class EtcdStore(SqliteStore):
             return head
         if head.last < applied.last:
             raise KubefortError(
-                "the coordinator state in etcd is older than the copy on this host: etcd was restored from a snapshot",
-                "run `kfctl coordinator store sqlite --force` on one control-plane host, then switch back to etcd",
+                "etcd has older data than the coordinator state on this host, or the data of another cluster",
+                "if the right disks still exist, reattach them; otherwise run `kfctl coordinator store sqlite --force` "
+                "on this host, and then `kfctl doctor`",
             )
         with super().transaction(), self._recording():
             if applied.last < head.first:

@@ -133,10 +133,6 @@ class MutableEtcd(Etcd):
         self.learner = 0
         self.log: list[str] = []
         self.sick = (2,)
-        self.newest = 1
-
-    async def revision(self) -> int:
-        return self.newest
 
     async def members(self) -> tuple[Member, ...]:
         def member(id: int, name: str) -> Member:
@@ -217,18 +213,6 @@ async def test_rebuild_waits_until_the_member_can_be_removed_safely(cluster: Clu
     assert coordinator.publisher.spec("cp2").etcd is not None
     cluster.runner.abort(id)
     assert cluster.due(3600) == "", "an aborted rebuild is not repeated"
-
-
-async def test_revision_regression_is_reported_once(cluster: Cluster) -> None:
-    etcd, coordinator = MutableEtcd(), cluster.coordinator
-    coordinator.etcd = lambda *_: etcd  # type: ignore[method-assign,assignment]
-    for etcd.newest in (1000, 1000, 400, 500):
-        cluster.now += etcd_repair.REVISION_INTERVAL_S
-        await etcd_repair.compare_revision(coordinator)
-    etcd.newest = 1
-    await etcd_repair.compare_revision(coordinator)
-    (message,) = [event.message for _, event in coordinator.records.events() if event.reason == "EtcdRevisionRegressed"]
-    assert "from 1000 to 400" in message
 
 
 async def test_healthy_member_is_rebuilt_only_with_force(cluster: Cluster) -> None:

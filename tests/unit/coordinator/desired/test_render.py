@@ -243,6 +243,8 @@ CLUSTER_VALUES: dict[str, Any] = {
     "renew_before": 1.0,
     "revision": 1,
     "revision_time": 1.0,
+    "data_id": "0123",
+    "data_problem": "older",
     "store_epoch": 1,
     "health_baseline": HealthBaseline(),
     "overrides": {"kubelet": "v1.36.3"},
