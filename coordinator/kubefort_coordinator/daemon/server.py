@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 
 from kubefort.system import log
@@ -35,6 +36,19 @@ from kubefort_coordinator.util import memory
 
 LOG = log.get("server")
 
+CONTROLLERS: Mapping[str, Callable[[Coordinator, Runner], Coroutine[None, None, None]]] = {
+    "scheduler": lambda coordinator, runner: scheduler.run(coordinator, runner),
+    "cordons": lambda coordinator, _: cordon.run(coordinator),
+    "failed-drains": lambda coordinator, _: drain.watch_failed(coordinator),
+    "kube-proxy-pods": lambda coordinator, _: kube_proxy_gc.run(coordinator),
+    "service-addresses": lambda coordinator, _: service_addresses.run(coordinator),
+    "host-addresses": lambda coordinator, _: host_addresses.run(coordinator),
+    "returned-hosts": lambda coordinator, _: returned_hosts.run(coordinator),
+    "power": lambda coordinator, runner: power.Controller(coordinator, runner).run(),
+    "power-readings": lambda coordinator, _: power_view.poll(coordinator),
+}
+"""The loops that act without a request. Each runs until it is cancelled."""
+
 
 class Server:
     """Serves a coordinator and runs its operations. For port 0, the port that the kernel picks is written back."""
@@ -59,8 +73,8 @@ class Server:
         add_ControlServiceServicer_to_server(Control(coordinator, self.runner), self._fleet.server)
         self._loops: list[asyncio.Task[None]] = []
 
-    async def start(self, listen: str = "[::]") -> None:
-        """Listen on both ports. Raises KubefortError if a port is in use."""
+    async def start(self, listen: str = "[::]", controllers: Iterable[str] = CONTROLLERS) -> None:
+        """Listen on both ports, and start the runner and the controllers. Raises KubefortError if a port is in use."""
         coordinator = self._coordinator
         certificate = ServerCertificate(coordinator)
         server_only = certificate.credentials(mutual=False)
@@ -74,14 +88,14 @@ class Server:
         coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
-        loops = (scheduler.run(coordinator, self.runner), cordon.run(coordinator), kube_proxy_gc.run(coordinator))
-        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), certificate.run(), *loops)]
-        self._loops += map(asyncio.create_task, (service_addresses.run(coordinator), drain.watch_failed(coordinator)))
-        self._loops.append(asyncio.create_task(host_addresses.run(coordinator)))
-        self._loops.append(asyncio.create_task(returned_hosts.run(coordinator)))
-        self._loops.append(asyncio.create_task(power.Controller(coordinator, self.runner).run()))
-        self._loops.append(asyncio.create_task(power_view.poll(coordinator)))
+        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), certificate.run())]
+        for name in controllers:
+            self.start_controller(name)
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
+
+    def start_controller(self, name: str) -> None:
+        """Run one of CONTROLLERS until the server stops."""
+        self._loops.append(asyncio.create_task(CONTROLLERS[name](self._coordinator, self.runner)))
 
     def connections(self) -> dict[str, int]:
         """Return the number of open connections of each port, after `start`."""

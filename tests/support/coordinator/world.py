@@ -250,7 +250,11 @@ def hold_port() -> socket.socket:
 
 
 class World:
-    """A coordinator's directory and in-process server, an operator, and simulated hosts."""
+    """A coordinator's directory and in-process server, an operator, and simulated hosts.
+
+    A controller runs only if the test starts it, so that none changes or clears what a test has just set up. The one
+    exception completes operations: it uncordons their nodes when they stop.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -264,6 +268,7 @@ class World:
         leaf, ca, _ = (part + end for part in certificates.split(end))
         self.operator = Identity(key, leaf, ca)
         self.hosts: list[Host] = []
+        self._controllers = ["cordons"]
         self.ports = hold_port(), hold_port()
         self.enrolment_port, self.fleet_port = (int(held.getsockname()[1]) for held in self.ports)
 
@@ -273,7 +278,12 @@ class World:
         )
         self.patch(self.coordinator)
         self.server = Server(self.coordinator, self.limits)
-        await self.server.start("127.0.0.1")
+        await self.server.start("127.0.0.1", self._controllers)
+
+    def start_controller(self, name: str) -> None:
+        """Run one of the server's controllers, also after a restart."""
+        self._controllers.append(name)
+        self.server.start_controller(name)
 
     async def stop(self) -> None:
         await self.server.stop()

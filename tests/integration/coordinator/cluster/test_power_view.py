@@ -87,7 +87,6 @@ async def test_only_a_missing_host_is_polled_and_a_failed_login_is_not_repeated(
 ) -> None:
     await cluster(running)
     coordinator = running.world.coordinator
-    monkeypatch.setattr(power_view, "AT_ONCE", 0)  # the server's own loop reads nothing
     monkeypatch.setattr(power_view, "MISSING_S", 0.0)
     coordinator.publisher.update_host("w-1", bmc=NOWHERE)
     assert power_view.due(coordinator) == []
@@ -109,6 +108,7 @@ async def test_a_host_whose_power_is_cut_is_shown_as_off(
     with running_bmc(tmp_path / "w-1", "ipmi") as bmc:
         set_bmc(running, "w-1", bmc.address, bmc.username, bmc.password)
         bmc.set_power(False)
+        running.world.start_controller("power-readings")
         await disconnect(running)
         await running.world.until(lambda: "w-1" in coordinator.power_readings)
         assert ((await shown(running))[0], bmc.requests()) == ("Off", [])

@@ -39,6 +39,8 @@ async def test_a_frozen_worker_is_fenced(running: Running, tmp_path: Path, monke
         spec = {"nodeName": "w-1", "containers": [{"name": "c", "image": "none"}]}
         await api.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db-0"}, "spec": spec})
         with running_bmc(tmp_path / "bmc", "ipmi") as bmc:
+            for name in ("power", "power-readings", "returned-hosts"):
+                running.world.start_controller(name)
             await worker.stop()
             settings = Bmc(bmc.address, bmc.username, coordinator.pki.store_file(bmc.password.encode()))
             coordinator.publisher.update_host("w-1", bmc=settings, facts=replace(worker.facts, product_uuid=UUID))

@@ -56,6 +56,7 @@ async def test_coordinator_exits_if_any_background_loop_fails(
     monkeypatch.setattr(module, "run", die)
     world = World(directory)
     await world.start()
+    world.start_controller("scheduler")
     with pytest.raises(KubefortError, match="cannot be read"):
         await within(LONG, world.server.wait())
     await world.close()

@@ -31,11 +31,8 @@ NAMES = (*CONTROL_PLANES, "w-1")
 
 
 @pytest.fixture(autouse=True)
-async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+async def cluster(running: Running) -> None:
     """Bootstrap cp-1 to cp-3 and w-1 at 192.0.2.1 to .4. cp-1 has the coordinator and the endpoint."""
-    monkeypatch.setattr(controller, "POLL_INTERVAL_S", 3600.0)  # the tests run its steps
-    await running.world.stop()
-    await running.world.start()
     state = await running.start("bootstrap", arguments())
     for number, entry in enumerate(ENTRIES, 1):
         own = (f"192.0.2.{number}", f"172.20.0.{number}")

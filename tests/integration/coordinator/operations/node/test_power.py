@@ -141,6 +141,7 @@ async def rack(running: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(sessions, "is_reachable", is_reachable)
         monkeypatch.setattr(power_guards, "IN_FLIGHT_S", 0.0)
         monkeypatch.setattr(returned_hosts, "POLL_INTERVAL_S", 0.05)
+        running.world.start_controller("returned-hosts")
         yield found
 
 
