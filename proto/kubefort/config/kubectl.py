@@ -42,7 +42,7 @@ def users(directory: Path) -> list[str]:
 async def add(directory: Path, user: str) -> tuple[str, bool]:
     """Add the entry for `user`. Return the context's name and whether it is current. Raises KubefortError."""
     record = directory / USERS / user
-    if not record.exists():
+    if not record.exists() or files.is_torn(record.read_bytes()):
         # The random part keeps clusters of the same name apart, and makes sure that no entry of the user's is replaced.
         cluster = yaml.safe_load((directory / SOURCE).read_bytes())["clusters"][0]["name"]
         files.write(record, f"{cluster}-{os.urandom(3).hex()}", 0o600)

@@ -23,7 +23,7 @@ from tests.lab.disk import Disk
 from tests.lab.shell import run
 from tests.support.cluster import checks, services
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
-from tests.support.cluster.restores import BACKUP, SECRET
+from tests.support.cluster.restores import BACKUP, SECRET, connected
 from tests.support.damage import DAMAGES, empty
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -61,6 +61,17 @@ class Node:
         assert isinstance(disk, Disk)
         return disk
 
+    @property
+    def intact(self) -> Path:
+        return self.disk.file.with_suffix(".intact")
+
+    def cut_power(self) -> None:
+        """Cut the power, and mount the disk on the machine."""
+        self.operator.lab.cut_power()
+        if not self.intact.exists():
+            run("cp", "--sparse=always", self.disk.file, self.intact, timeout=300)
+        self.disk.attach()
+
     def sh(self, script: str) -> str:
         return self.operator.first.run("sh", "-ec", script, env=SECRET, timeout=180)
 
@@ -91,6 +102,8 @@ class Node:
             if "run the printed command" in command:
                 command = next(JOIN.finditer(output))[0]
             print(f"  $ {command}")
+            if "coordinator confirm" in command:
+                self.operator.retry("the agent has connected", lambda: connected(self.operator.first), 120)
             output = self.sh(command.replace("coordinator confirm", "coordinator confirm --yes"))
 
     def problems(self, since: float) -> list[str]:
@@ -123,7 +136,7 @@ class Node:
                 continue
             try:
                 left = [*left, *self.problems(since)]
-            except LabError as error:
+            except (LabError, ValueError) as error:  # an empty kubectl prints nothing
                 left = [*left, str(error)]
             if not left:
                 assert self.digests() == self.precious
@@ -156,17 +169,16 @@ def built(lab: Lab) -> Node:
     operator.kubectl("exec", f"deployment/{services.NAME}", "--", "sh", "-c", "echo committed >/data/row")
     node = Node(operator)
     node.precious = node.digests()
-    node.sh(f"kfctl backup {BACKUP}; sync")
-    run("cp", "--sparse=always", node.disk.file, node.disk.file.with_suffix(".intact"), timeout=300)
+    node.sh("sync")
     return node
 
 
 @pytest.fixture
 def node(built: Node) -> Node:
     """Provide a node that works, even if the previous test has failed."""
-    if built.is_broken:
+    if built.is_broken and built.intact.exists():
         built.operator.lab.cut_power()
-        run("cp", "--sparse=always", built.disk.file.with_suffix(".intact"), built.disk.file, timeout=300)
+        run("cp", "--sparse=always", built.intact, built.disk.file, timeout=300)
         built.boot()
     built.is_broken = True
     return built
@@ -174,14 +186,27 @@ def node(built: Node) -> Node:
 
 def test_pods_that_start_just_before_a_cut_leak_no_address(node: Node) -> None:
     services.apply(node.operator, services.deployment("young", replicas=3))
+    due = time.monotonic() + 8
     node.operator.kubectl("rollout", "status", "deployment/young", timeout=120)
-    node.operator.lab.cut_power()
-    node.disk.attach()
+    time.sleep(max(0, due - time.monotonic()))
+    node.cut_power()
     lost = [path.name for path in (node.disk.mount / LEASES[1:]).glob("10.*") if not path.stat().st_size]
     assert lost, "the cut has emptied no lease"
     assert node.boot() == []
     assert {*lost} <= {*node.moved_aside("/var/lib/cni")}
     node.operator.kubectl("delete", "deployment/young", "--cascade=foreground", timeout=120)
+
+
+def test_address_is_released_only_if_no_network_namespace_has_it(node: Node) -> None:
+    """One namespace has no process yet, like that of a sandbox that is starting."""
+    running, starting, unused = node.sh(f"ls {LEASES}").split()[0], "10.244.0.200", "10.244.0.201"
+    node.sh("ip netns add cni-starting; ip -n cni-starting link set lo up")
+    node.sh(f"ip -n cni-starting address add {starting}/32 dev lo")
+    node.sh(f"cd {LEASES}; cp {running} /root/lease; truncate --size=0 {running} {starting} {unused}")
+    node.operator.retry("the unused address is released", lambda: unused in node.moved_aside("/var/lib/cni"), 90)
+    assert {running, starting} <= {*node.sh(f"ls {LEASES}").split()}
+    node.sh(f"cp /root/lease {LEASES}/{running}; rm {LEASES}/{starting}; ip netns delete cni-starting")
+    assert node.recover() == []
 
 
 @pytest.mark.parametrize(
@@ -211,9 +236,8 @@ def test_operator_configuration(node: Node, damage: Callable[[Path], None]) -> N
 @pytest.mark.parametrize("group", ["node", "copies", "runtimes", "databases"])
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_every_kind_of_file(node: Node, damage: Callable[[Path], None], group: str) -> None:
-    node.sh(f"rm {BACKUP}; kfctl backup {BACKUP}; sync")
-    node.operator.lab.cut_power()
-    node.disk.attach()
+    node.sh(f"rm -f {BACKUP}; kfctl backup {BACKUP}; sync")
+    node.cut_power()
     paths = node.walk(node.disk.mount, group)
     assert paths or "KINDS" in os.environ
     for path in paths:
