@@ -12,6 +12,7 @@ from kubefort_agent.components.host_files import mirror_logins
 from kubefort_agent.components.kubelet import runtime_endpoint
 from kubefort_agent.host.containerd_merge import CNI_PLUGINS, Needs
 from kubefort_agent.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Resource, Unit
+from kubefort_agent.resources.runtime_state import ContainerdState
 
 CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
 
@@ -56,6 +57,7 @@ def runtime(context: Context) -> tuple[Resource, ...]:
     return (
         *(() if routed else (PluginLinks(facts.cni_bin_dir),)),
         ContainerdConfig(containerd_needs(context), facts.containerd_socket, facts.containerd_certs_dir),
+        ContainerdState(),
         Unit("containerd.service", "", restart_on=(*proxied, *context.restarted("containerd"))),
         CrictlConfig(runtime_endpoint(context)),
     )

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import re
 import time
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -14,7 +16,14 @@ from kubefort.system import files
 from kubefort.system.process import CommandFailed, Output, run
 
 from kubefort_agent.host import processes
-from kubefort_agent.host.containerd_config import SNAPSHOTTER, command, current, installed_version, locations
+from kubefort_agent.host.containerd_config import (
+    SNAPSHOTTER,
+    certs_directory,
+    command,
+    current,
+    installed_version,
+    locations,
+)
 from kubefort_agent.host.digest import fingerprint
 
 NAMESPACE = "k8s.io"
@@ -24,6 +33,8 @@ TASKS = "io.containerd.runtime.v2.task"
 PINNED = "io.cri-containerd.pinned=pinned"
 DURABLE = "kubefort.io/import=durable"
 """Label of an image that is fully synced to disk. PINNED is not enough: containerd pins the sandbox image itself."""
+
+_PROXY = re.compile(r"(https?|no)_proxy$", re.IGNORECASE)
 
 
 def full_reference(ref: str) -> str:
@@ -135,6 +146,44 @@ class Containerd:
         # Since 2.0, ctr imports through the transfer service, which unpacks only for snapshotters configured there.
         return (f"--snapshotter={config.snapshotter}", *(("--local",) if config.release >= (2, 0) else ()))
 
+    async def read_databases(self, snapshot: str = "") -> None:
+        """Have containerd read its records, and that of the snapshot with this key. Raises CommandFailed."""
+        for kind in ("images", "containers", "snapshots"):
+            await self._ctr("--connect-timeout=2s", kind, "ls")
+        if snapshot:
+            await self._ctr("snapshots", "info", snapshot)
+
+    async def check_fetch(self, ref: str) -> None:
+        """Raise CommandFailed unless a mirror or the registry serves the image's manifest."""
+        await self._from_registry("fetch-object", ref, timeout=60)
+
+    async def fetch(self, ref: str) -> None:
+        """Download the blobs of an image that containerd lacks, also those of layers that are unpacked."""
+        await self._from_registry("fetch", ref, timeout=1800)
+
+    async def _from_registry(self, action: str, ref: str, timeout: float) -> None:
+        """ctr downloads by itself, so it needs containerd's mirrors and proxy."""
+        env: dict[str, str] = {}
+        for pid in processes.named("containerd", self.root):
+            env |= {name: value for name, value in processes.environment(pid, self.root).items() if _PROXY.match(name)}
+        hosts = f"--hosts-dir={await certs_directory(self.root)}"
+        await self._run("content", action, hosts, ref, timeout=timeout, env=env)
+
+    async def forget_blobs(self, digests: Sequence[str]) -> None:
+        """Remove the records of blobs, as far as they exist. containerd does not fetch a blob that has a record."""
+        await self._ctr("content", "rm", *digests)
+
+    async def remove_snapshot(self, key: str) -> None:
+        """Remove a snapshot that has no children. containerd does not check whether a container uses it."""
+        await self._ctr("snapshots", "rm", key)
+
+    async def unpack(self, digests: Sequence[str]) -> None:
+        """Unpack the missing layers of the images with these digests, and sync them to disk."""
+        snapshotter = current(self.root, await self.version()).snapshotter
+        for digest in digests:
+            await self._ctr("snapshots", "unpack", f"--snapshotter={snapshotter}", digest, timeout=1800)
+        await run("sync", "-f", locations(self.root).root, timeout=300)
+
     async def namespaces(self) -> list[str]:
         """Return the names of all containerd namespaces. Raises KubefortError if containerd does not respond."""
         return (await self._ctr("namespaces", "ls", "--quiet")).split()
@@ -206,9 +255,11 @@ class Containerd:
     async def _ctr(self, *arguments: str, timeout: float = 60, check: bool = True) -> str:
         return (await self._run(*arguments, timeout=timeout, check=check)).stdout
 
-    async def _run(self, *arguments: str, timeout: float, check: bool = True) -> Output:
+    async def _run(
+        self, *arguments: str, timeout: float, check: bool = True, env: Mapping[str, str] | None = None
+    ) -> Output:
         snapshotter = current(self.root, await self.version()).snapshotter
-        env = {"CONTAINERD_ADDRESS": locations(self.root).socket, "CONTAINERD_SNAPSHOTTER": snapshotter}
+        env = {**(env or {}), "CONTAINERD_ADDRESS": locations(self.root).socket, "CONTAINERD_SNAPSHOTTER": snapshotter}
         return await run("ctr", "-n", NAMESPACE, *arguments, timeout=timeout, env=env, check=check)
 
 

@@ -15,15 +15,13 @@ from kubefort.system.process import run
 
 from kubefort_agent.host import cleanup, processes, runtimes
 from kubefort_agent.host.containerd import NAMESPACE
+from kubefort_agent.host.containerd_store import TASKS
 from kubefort_agent.host.host import Host
 
 DATA = ("/var/lib/containerd", "/run/containerd")
 """containerd's default root and state. Directories that the operator configured instead are never removed."""
 SIDE_DIRECTORIES = ("/opt/containerd/bin", "/opt/containerd/lib", "/opt/containerd", "/etc/cni/net.d", "/etc/cni")
 """containerd creates these empty directories when it starts."""
-
-_TASKS = "io.containerd.runtime.v2.task"
-"""Has a directory for each namespace in which a container has run."""
 
 
 def unused(host: Host) -> tuple[str, ...]:
@@ -40,7 +38,7 @@ async def mark_namespaces(host: Host) -> None:
     """Make namespaces that hold only images visible to `remove`, which runs after containerd has stopped."""
     with contextlib.suppress(KubefortError):
         for name in {*await host.containerd.namespaces()} - {NAMESPACE}:
-            files.make_directory(host.path(DATA[0]) / _TASKS / name, 0o711)
+            files.make_directory(host.path(DATA[0]) / TASKS / name, 0o711)
 
 
 async def remove(host: Host, emptied: tuple[str, ...], created: tuple[str, ...]) -> None:
@@ -49,7 +47,7 @@ async def remove(host: Host, emptied: tuple[str, ...], created: tuple[str, ...])
     Nothing is deleted if the host now has its own containerd, or if other software, such as nerdctl, has used this one.
     Raises KubefortError if a file system stays mounted.
     """
-    namespaces = {path.name for directory in DATA for path in host.path(directory).glob(f"{_TASKS}/*")}
+    namespaces = {path.name for directory in DATA for path in host.path(directory).glob(f"{TASKS}/*")}
     if runtimes.own_binary("containerd") or namespaces - {NAMESPACE}:
         return
     # After a rollback from containerd 2 to containerd 1, the newer shims stay behind without their containers.

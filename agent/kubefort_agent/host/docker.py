@@ -108,6 +108,23 @@ def change_token(root: Path) -> object:
     return found if any(found) else None
 
 
+async def is_up() -> bool:
+    """Return whether Docker accepts connections. Raises TimedOut if it is slow."""
+    try:
+        await _with_client(lambda _: None)  # a new client asks for the API version
+    except TimedOut:
+        raise
+    except Unavailable:
+        return False
+    return True
+
+
+async def is_running(name: str) -> bool:
+    """Return whether a container runs, and is not waiting for a restart."""
+    container = await _with_client(lambda client: _container(client, name))
+    return container is not None and container.status == "running"
+
+
 async def difference(name: str, digest: str) -> tuple[str, ...]:
     """Return diff lines unless the container is running and was created with this configuration digest."""
 

@@ -82,6 +82,12 @@ def command_line(pid: int, root: Path) -> list[str]:
         return psutil.Process(pid).cmdline()
 
 
+def environment(pid: int, root: Path) -> dict[str, str]:
+    """Return the environment with which a process started. Raises OSError if it has exited."""
+    with procfs(root):
+        return psutil.Process(pid).environ()
+
+
 def _processes(name: str, root: Path) -> list[tuple[psutil.Process, list[str]]]:
     """Return the processes whose command line contains `name`. Those in other network namespaces are not Kubefort's.
 

@@ -19,7 +19,7 @@ from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
-from kubefort.system.paths import COORDINATOR, DATABASE, SPEC, STATE
+from kubefort.system.paths import COORDINATOR, DATABASE, SPEC
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import (
@@ -27,6 +27,7 @@ from kubefort_agent.host import (
     cleanup,
     containerd_data,
     docker,
+    docker_damage,
     firewall,
     kernel,
     logind,
@@ -53,7 +54,7 @@ from kubefort_agent.vip.client import ask, status
 from kubefort_agent.vip.services.announcer import left_over
 from kubefort_agent.vip.services.rules import TABLE as SERVICES_TABLE
 
-DOCKER_RECORDS: Path = STATE / "docker-images"
+DOCKER_RECORDS: Path = docker_damage.RECORDS
 
 
 class RestoreSysctl(Step, frozen=True):

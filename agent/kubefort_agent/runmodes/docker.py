@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.log import LogQuery
+from kubefort.model.spec import NodeSpec
 
 from kubefort_agent.components import SCORE, UNPRIVILEGED_ID, Component, Context
 from kubefort_agent.host import docker
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.resources import Container, DockerImage, Resource, Unit
+from kubefort_agent.resources.runtime_state import DockerState
 
 
 def name(component: str) -> str:
@@ -29,9 +32,17 @@ async def restarts(component: str, root: Path) -> int:
     return await docker.restarts(name(component))
 
 
+def state(spec: NodeSpec) -> DockerState:
+    """Return the resource that heals what Docker keeps on disk for the host's containers."""
+    modes = run_modes(spec)
+    images = (each for each in spec.artifacts if each.kind == "image" and modes.get(each.name) == "docker")
+    return DockerState(tuple((name(each.name), each.ref) for each in images))
+
+
 def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
-    """Return the Docker service, the image and the container, in this order."""
+    """Return Docker's state, its service, the image and the container, in this order."""
     return (
+        state(context.spec),
         Unit("docker.service", "", late=True),
         DockerImage(context.artifact("image", component.name)),
         Container(

@@ -26,6 +26,7 @@ from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.host.routes import AddressWatch
 from kubefort_agent.reconcile.bgpwatch import BgpWatch
+from kubefort_agent.reconcile.damagewatch import DamageWatch
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
 from kubefort_agent.reconcile.healthwatch import HealthWatch
@@ -159,6 +160,7 @@ class Agent:
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),
                 KubeletWatch(lambda: self._specs.spec, self._host).run(),
                 LeftoverWatch(lambda: self._specs.spec, self._host).run(),
+                DamageWatch(self._report, lambda: self._specs.spec, self._host).run(),
                 self._health.run(),
                 watch_reboot_required(self._report),
                 watch_neighbor_limit(self._report, self._host),

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from kubefort.diagnosis import bgp, power
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
-from kubefort.model import concerns, etcd_copies, fleet
+from kubefort.model import concerns, etcd_copies, fleet, reasons
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
@@ -32,6 +32,27 @@ _FIXES = {
     ),
     etcd_copies.FOUND: _OLD_DATA,
     etcd_copies.LIMIT_REACHED: _OLD_DATA,
+    reasons.CONTAINERD_DAMAGED: (
+        "on {host}: systemctl stop kubefort-agent kubelet containerd; "
+        "cd /var/lib/containerd && mv io.containerd.* $(mktemp -d damaged.XXXX) && systemctl reboot"
+        "    # all users of containerd then start without their images and containers"
+    ),
+    reasons.DOCKER_DAMAGED: (
+        "on {host}: mv FILE FILE.damaged; systemctl restart docker"
+        "    # for each damaged file; Docker forgets the networks, volume options, build cache or image names in it"
+    ),
+    reasons.RUNTIME_NEEDS_REBOOT: "on {host}: systemctl reboot    # the state is rebuilt when no container runs",
+    reasons.IMAGE_DAMAGED: (
+        "make the image's registry reachable from {host}; the agent tries again by itself\n"
+        "if the image needs a pull secret or has no registry, "
+        "remove it with `crictl rmi IMAGE` on {host}, delete its pods, and pull or import it again"
+    ),
+    reasons.IMAGE_DAMAGED_IN_USE: (
+        "kfctl node drain {host}    # or remove what the finding names; the agent then repairs the image"
+    ),
+    reasons.DOCKER_IMAGE_DAMAGED: (
+        "on {host}: docker rm -f CONTAINER, or docker rmi IMAGE    # what the finding names; the agent does the rest"
+    ),
     "UnusedContainerd": "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
     **{
         f"NeighborTableIPv{family}": (

@@ -54,3 +54,13 @@ APPLIED = (CHANGE_APPLIED, DRIFT_REPAIRED, RESTORED_AT_START)
 
 STATE_MOVED_ASIDE = "StateMovedAside"
 """The reason of the event for damaged state that the agent moved aside, so that its component rebuilds it."""
+IMAGE_REPAIRED = "ImageRepaired"
+"""The reason of the event for a damaged image that the agent unpacked, fetched or loaded again."""
+
+# The names of a host's checks for damage that the agent must leave alone.
+CONTAINERD_DAMAGED = "ContainerdDamaged"
+DOCKER_DAMAGED = "DockerDamaged"
+RUNTIME_NEEDS_REBOOT = "RuntimeNeedsReboot"
+IMAGE_DAMAGED = "ImageDamaged"
+IMAGE_DAMAGED_IN_USE = "ImageDamagedInUse"
+DOCKER_IMAGE_DAMAGED = "DockerImageDamaged"

@@ -1,0 +1,170 @@
+"""Repair the images of pods that fail, and report damage to containerd and Docker that the agent must leave alone.
+
+A failing pod only selects the images to verify. An image is repaired only if its files differ from its content.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+
+from kubefort.errors import KubefortError, describe
+from kubefort.model import reasons
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+from kubefort.system import log
+
+from kubefort_agent.host import Host, bolt, containerd_damage
+from kubefort_agent.host.containerd import NAMESPACE, full_reference
+from kubefort_agent.host.containerd_config import CRI
+from kubefort_agent.host.containerd_store import SNAPSHOTTERS, Container, Store, Token
+from kubefort_agent.host.image_repair import ImageRepair
+from kubefort_agent.reconcile.report import Report, is_paused
+from kubefort_agent.runmodes import docker
+
+INTERVAL_S = 5.0
+"""Between checks. A check reads nothing while containerd's data stays the same."""
+STUCK_S = 40.0
+"""A pod that has no container after this long may have a damaged image, and containerd does not record which."""
+RETRY_S = 30.0
+SURVEY_S = 60.0
+"""After this long, the agent looks once for emptied files in all images: a container can run in spite of them."""
+
+_log = log.get("damage")
+
+
+class DamageWatch:
+    """`clock` returns monotonic seconds."""
+
+    def __init__(
+        self,
+        report: Report,
+        spec: Callable[[], NodeSpec | None],
+        host: Host,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._report, self._spec, self._host, self._clock = report, spec, host, clock
+        self._repair = ImageRepair(host)
+        self._token: Token | None = None
+        self._survey_at: float | None = clock() + SURVEY_S
+        self._seen: dict[tuple[str, str], float] = {}  # (sign of trouble, image) → when it was first seen
+        self._verified: set[tuple[str, str]] = set()
+        self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
+        self._unknown: set[str] = set()
+
+    async def run(self) -> None:
+        """Check periodically until cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await self.check()
+
+    async def check(self) -> None:
+        """Check once."""
+        spec = self._spec()
+        if spec is None or not spec.reaches("prepared"):
+            self._token, self._findings = None, {}
+            for topic in ("docker", "containerd", "images"):
+                self._report.warn(f"damaged {topic}", ())
+            return
+        try:
+            state = docker.state(spec.running)
+            found = await state.damage(self._host) if state.containers and spec.reaches("node") else None
+            self._report.warn("damaged docker", (found.obstacle,) if found and found.obstacle else ())
+            await self._check_containerd(spec)
+        except (KubefortError, OSError) as error:
+            _log.debug("cannot check the container runtime's data", error=describe(error))
+
+    async def _check_containerd(self, spec: NodeSpec) -> None:
+        host = self._host
+        is_due = [when for when in (self._survey_at, *(at for _, at in self._findings.values())) if when is not None]
+        if self._token and self._token.is_current() and self._clock() < min(is_due, default=float("inf")):
+            return
+        self._token = None
+        store, damage = await containerd_damage.inspect(host)
+        if damage:
+            error = await containerd_damage.failure(host, damage)
+            obstacle = containerd_damage.obstacle(host, store, damage, error) if error else None
+            self._report.warn("damaged containerd", (obstacle,) if obstacle else ())
+            return
+        self._report.warn("damaged containerd", self._unknown_containers(store))
+        containerd_damage.remember_users(host, store)
+        if store.images:
+            await containerd_damage.state(store).recovered(host)
+        if store.snapshotter in SNAPSHOTTERS and not is_paused(spec):
+            await self._check_images(store, spec)
+        if not self._unknown and self._seen.keys() <= self._verified and not is_paused(spec):
+            self._token = store.token
+
+    def _unknown_containers(self, store: Store) -> tuple[Check, ...]:
+        """Find containers that containerd has forgotten, as it does if it starts with an empty database."""
+        known = {*(each.id for each in store.containers), *bolt.at(store.records, NAMESPACE, "sandboxes")}
+        before, self._unknown = self._unknown, store.in_pods() - known
+        if not (lost := sorted(before & self._unknown)):
+            return ()
+        message = f"{len(lost)} containers run that containerd does not know, such as {lost[0][:13]}"
+        return (Check(reasons.RUNTIME_NEEDS_REBOOT, "error", f"{message}; the kubelet may start each a second time"),)
+
+    async def _check_images(self, store: Store, spec: NodeSpec) -> None:
+        now, present = self._clock(), set(store.images.values())
+        signs = {(sign, image): wait for sign, image, wait in self._signs(store, spec) if image in present}
+        self._seen = {key: self._seen.get(key, now) for key in signs}
+        self._verified &= signs.keys()
+        self._findings = {image: each for image, each in self._findings.items() if image in present}
+        ripe = [key for key in sorted(signs, key=signs.__getitem__) if now >= self._seen[key] + signs[key]]
+        due = [image for sign, image in ripe if (sign, image) not in self._verified]
+        due += [image for image, (_, at) in self._findings.items() if now >= at]
+        if self._survey_at is not None and now >= self._survey_at:
+            self._survey_at = None
+            for image in present:
+                with self._unless_unreadable(image):
+                    due += [image] if await self._repair.has_lost_data(store, image) else []
+        for image in dict.fromkeys(due):
+            with self._unless_unreadable(image):
+                finding = await self._repair.repair(store, image, spec.running.artifacts)
+                self._findings.pop(image, None)
+                self._findings |= {image: (finding, self._clock() + RETRY_S)} if finding else {}
+            self._verified.update(key for key in ripe if key[1] == image)
+            store = (await containerd_damage.inspect(self._host))[0]
+        self._report.warn("damaged images", tuple(finding for finding, _ in self._findings.values())[:10])
+
+    @contextlib.contextmanager
+    def _unless_unreadable(self, image: str) -> Iterator[None]:
+        """An image's documents come from a registry, and can have any shape."""
+        try:
+            yield
+        except (KubefortError, OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+            _log.warning("cannot verify an image", image=image, error=describe(error))
+
+    def _signs(self, store: Store, spec: NodeSpec) -> Iterator[tuple[str, str, float]]:
+        """Yield each sign of trouble, an image that may cause it, and the seconds for which the sign must last."""
+        running = {each.id for each in store.containers if store.is_running(each.id)}
+        idle = {*store.images.values()} - {
+            store.images.get(each.image) for each in store.containers if each.id in running
+        }
+        minute = self._clock() // 60  # limits how often a lasting sign is followed up
+        # A sandbox that cannot start leaves no record, and its image is tiny.
+        for pause in (each for each in spec.running.artifacts if each.name == "pause"):
+            yield f"{minute}", store.images.get(full_reference(pause.ref), ""), 1.0
+        pods: dict[str, list[Container]] = defaultdict(list)
+        for container in (each for each in store.containers if each.kind):
+            pods[container.pod].append(container)
+        for containers in pods.values():
+            newest, up = containers[-1], {each.kind for each in containers if each.id in running}
+            has_failed = newest.kind == "container" and self._has_failed(store, newest)
+            if newest.kind == "container" and newest.id not in running and (up or has_failed):
+                yield f"{newest.pod} {minute}", store.images.get(newest.image, ""), 1.0
+            if up == {"sandbox"} and not has_failed:
+                yield from ((newest.id, image, STUCK_S) for image in idle)
+
+    def _has_failed(self, store: Store, container: Container) -> bool:
+        """Return whether a container has exited with an error. After a reboot, containerd reports "Unknown"."""
+        with contextlib.suppress(FileNotFoundError, ValueError, AttributeError):
+            status = json.loads(
+                (self._host.path(store.home / CRI) / "containers" / container.id / "status").read_text()
+            )
+            return bool(status.get("ExitCode")) and status.get("Reason") != "Unknown"
+        return False

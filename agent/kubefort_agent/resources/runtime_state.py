@@ -1,0 +1,98 @@
+"""What containerd and Docker keep on disk. Damaged state is moved aside, so that the runtime can start and rebuild it.
+
+State that must not be touched is in sync here: kubefort_agent.reconcile.damagewatch reports it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+
+from kubefort_agent.host import Host, aside, containerd_damage, docker, docker_damage
+from kubefort_agent.host.containerd_config import UNIT
+from kubefort_agent.host.containerd_store import Token
+from kubefort_agent.host.layers import Comparer
+from kubefort_agent.resources.base import Resource
+
+
+@dataclass(frozen=True)
+class ContainerdState(Resource):
+    """containerd's databases, snapshots and blobs. It precedes containerd's unit."""
+
+    @property
+    def key(self) -> str:
+        return "state containerd"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        if isinstance(token := host.check_cache.get(self.key), Token) and token.is_current():
+            return ()
+        with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
+            store, damage = await containerd_damage.inspect(host)
+            if damage is None:
+                host.check_cache[self.key] = store.token
+            elif error := await containerd_damage.failure(host, damage):
+                return () if containerd_damage.obstacle(host, store, damage, error) else (str(damage),)
+        return ()
+
+    async def apply(self, host: Host) -> None:
+        await host.systemd.stop(UNIT)
+        store, damage = await containerd_damage.inspect(host)  # now nothing writes, and no container can start
+        if damage and not containerd_damage.obstacle(host, store, damage, ""):
+            await containerd_damage.state(store).move_aside(host, containerd_damage.parts(store, damage), str(damage))
+        host.clear_caches()
+        await host.systemd.start(UNIT)
+
+
+@dataclass(frozen=True)
+class DockerState(Resource):
+    """Docker's databases, and the images of Kubefort's containers. It precedes Docker's unit and the images.
+
+    Attributes:
+        containers: The name and the image of each container.
+    """
+
+    containers: tuple[tuple[str, str], ...]
+
+    @property
+    def key(self) -> str:
+        return "state docker"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return tuple(directory / "*" for directory in docker.TASKS)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        found = await self.damage(host)
+        return (found.evidence,) if found and not found.obstacle else ()
+
+    async def damage(self, host: Host) -> docker_damage.Damage | docker_damage.DamagedImages | None:
+        """Return what keeps a container from running, if that is known to be damage."""
+        token = docker.change_token(host.root)
+        if token is not None and host.check_cache.get(self.key) == (token, self):
+            return None
+        with contextlib.suppress(KubefortError, OSError):
+            if not await docker.is_up():
+                return await docker_damage.inspect(host)
+            failing = [image for name, image in self.containers if not await docker.is_running(name)]
+            if failing:
+                comparer = host.check_cache.setdefault("docker layers", Comparer())
+                assert isinstance(comparer, Comparer)
+                return await docker_damage.inspect_images(host, comparer, failing)
+            for state in aside.tried(host, docker_damage.home(host)):
+                await state.recovered(host)
+            host.check_cache[self.key] = token, self
+        return None
+
+    async def apply(self, host: Host) -> None:
+        found = await self.damage(host)
+        if found is None or found.obstacle:
+            return
+        if isinstance(found, docker_damage.DamagedImages):
+            await docker_damage.remove_images(host, found)
+            return
+        await host.systemd.stop(docker_damage.UNIT)
+        await docker_damage.state(host).move_aside(host, found.paths, found.evidence)
+        await host.systemd.start(docker_damage.UNIT)

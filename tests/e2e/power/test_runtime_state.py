@@ -1,0 +1,96 @@
+"""One host loses power, and returns with damage to what containerd and Docker keep on disk. Run in order."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.lab import Lab, postgres
+from tests.lab.artifacts import CURRENT
+from tests.support.cluster import database, registry
+from tests.support.cluster.operator import Operator
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+CONTAINERD = "/var/lib/containerd"
+RECORDS = f"{CONTAINERD}/io.containerd.metadata.v1.bolt/meta.db"
+ZERO_RECORDS = f"size=$(stat -c %s {RECORDS}); truncate -s 8K {RECORDS}; truncate -s $size {RECORDS}"
+LAYERS = f"{CONTAINERD}/io.containerd.snapshotter.v1.overlayfs/snapshots/*/fs"
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 0, with_vip=False)
+    operator.settings["components"] = {"kube-scheduler": {"runMode": "docker"}}
+    with registry.running(operator) as running:
+        image = running.push(postgres.ensure(), "postgres", "1")
+        operator.build_from_file()
+        database.deploy(operator, operator.first, image)
+        yield operator
+
+
+def boot_with(operator: Operator, damage: str = "") -> None:
+    """Cut the power, and boot. The script `damage` runs first, while the pods still run and the runtimes do not."""
+    host = operator.first
+    if damage:
+        host.run("systemctl", "stop", "kubefort-agent", "kubelet", "docker.socket", "docker", "containerd")
+        host.run("sh", "-ec", f"{damage}; sync -f {CONTAINERD}")
+    operator.lab.cut_power()
+    operator.lab.restore_power(wait=True)
+
+
+def wait_until_healthy(operator: Operator) -> None:
+    rows = f"SELECT id FROM {database.TABLE}"
+    operator.retry("PostgreSQL has its row", lambda: database.query(operator.first, rows), 180)
+    operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 120)
+
+
+def repairs(operator: Operator) -> list[str]:
+    """Return the agent's log lines about repairs in this boot."""
+    log = operator.first.run("journalctl", "--boot", "--unit=kubefort-agent", "--output=cat")
+    return [line for line in log.splitlines() if "ImageRepaired" in line or "StateMovedAside" in line]
+
+
+def test_an_image_that_was_just_pulled_survives(operator: Operator) -> None:
+    time.sleep(3)
+    boot_with(operator)
+    wait_until_healthy(operator)
+    assert repairs(operator) == []
+
+
+def test_emptied_images_are_unpacked_again(operator: Operator) -> None:
+    programs = f"{LAYERS} /var/lib/docker/overlay2/*/diff -name entrypoint -o -name pause -o -name kube-scheduler"
+    # A running program cannot be truncated.
+    boot_with(operator, f"for f in $(find {programs}); do if [ -f $f ]; then rm $f; install /dev/null $f; fi; done")
+    wait_until_healthy(operator)
+    assert all(name in str(repairs(operator)) for name in ("postgres", "pause", "kube-scheduler"))
+
+
+def test_damaged_databases_are_rebuilt(operator: Operator) -> None:
+    boot_with(operator, f"{ZERO_RECORDS}; echo '{{' >/var/lib/docker/image/overlay2/repositories.json")
+    wait_until_healthy(operator)
+    assert all(name in str(repairs(operator)) for name in ("meta.db", "repositories.json"))
+
+
+def test_the_fix_is_named_if_containerd_has_another_user(operator: Operator) -> None:
+    host = operator.first
+    host.run("ctr", "--namespace=owner", "snapshots", "prepare", "precious")
+    host.run("ctr", "--namespace=owner", "snapshots", "label", "precious", "containerd.io/gc.root=yes")
+    boot_with(operator, ZERO_RECORDS)
+
+    def findings() -> list[Any]:
+        output = host.run("sh", "-c", "kfctl doctor -o json 2>/dev/null || true")
+        return [each for each in json.loads(output or "[]") if each.get("subject") == "ContainerdDamaged"]
+
+    operator.retry("doctor names the damage", findings, 120)
+    (found,) = findings()
+    print(found)
+    assert "owner" in found["message"]
+    assert repairs(operator) == []
+    host.run("sh", "-ec", found["command"].partition(": ")[2].replace("systemctl reboot", "sync -f ."))
+    boot_with(operator)
+    wait_until_healthy(operator)
