@@ -174,8 +174,8 @@ class Containerd:
         await self._ctr("content", "rm", *digests)
 
     async def remove_snapshot(self, key: str) -> None:
-        """Remove a snapshot that has no children. containerd does not check whether a container uses it."""
-        await self._ctr("snapshots", "rm", key)
+        """Remove a snapshot if it exists and has no children. containerd does not check whether a container uses it."""
+        await self._ctr("snapshots", "rm", key, check=False)
 
     async def unpack(self, digests: Sequence[str]) -> None:
         """Unpack the missing layers of the images with these digests, and sync them to disk."""

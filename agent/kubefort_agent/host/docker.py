@@ -296,3 +296,14 @@ async def remove_image(ref: str) -> None:
             client.images.remove(ref, force=True)
 
     await _with_client(work)
+
+
+async def discard_image(id: str) -> None:
+    """Remove a damaged image as far as Docker can. Docker fails to inspect it, or to delete a part of it."""
+    from docker.errors import APIError
+
+    def work(client: DockerClient) -> None:
+        with contextlib.suppress(APIError):
+            client.images.remove(id, force=True)
+
+    await _with_client(work)

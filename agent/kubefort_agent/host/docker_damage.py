@@ -230,7 +230,7 @@ def _why_kept(host: Host, layer: str, images: tuple[_Loaded, ...]) -> str:
 async def remove_images(host: Host, damaged: DamagedImages) -> None:
     """Remove the images and their stopped containers, so that the agent loads and creates them again."""
     root, ids = host.path(home(host)), {each.id for each in damaged.images}
-    leftovers: list[Path] = []
+    leftovers = [home(host) / _IMAGES / each.removeprefix("sha256:") for each in ids]
     for image in damaged.images:
         for layer in list(image.layers)[list(image.layers).index(damaged.layer) :][::-1]:
             directory = _invalid_record(root, image, layer)[1]
@@ -239,7 +239,7 @@ async def remove_images(host: Host, damaged: DamagedImages) -> None:
     for container in [each for each in _containers(root) if each.image in ids]:
         await docker.remove(container.id)
     for image in damaged.images:
-        await docker.remove_image(image.id)
+        await docker.discard_image(image.id)
     # Docker skips a layer with damaged records at its start, and then neither removes nor overwrites it.
     await _layer_state(host, damaged.layer).move_aside(host, list(dict.fromkeys(leftovers)), damaged.evidence)
     for image in damaged.images:

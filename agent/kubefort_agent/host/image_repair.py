@@ -98,7 +98,9 @@ class ImageRepair:
             return Check(reasons.IMAGE_DAMAGED_IN_USE, "error", f"{evidence}, and {error.message}")
         except KubefortError as error:
             why = quoted("last error", abridged(error.message, 400))
-            return Check(reasons.IMAGE_DAMAGED, "error", f"{evidence}, and cannot be fetched again: {why}", name)
+            return Check(
+                reasons.IMAGE_DAMAGED, "error", f"{evidence}, and cannot be fetched or unpacked again: {why}", name
+            )
         self._host.event(reasons.IMAGE_REPAIRED, f"{evidence}; {'unpacked' if layer else 'fetched'} it again", ())
         return None
 
@@ -181,6 +183,8 @@ class ImageRepair:
         for key in (keys := _built_on(store, layer)):
             _check_unused(store, keys)  # the kubelet keeps starting containers
             await self._host.containerd.remove_snapshot(key)
+        if (left := (await self._reread()).snapshots.get(layer)) and left == store.snapshots.get(layer):
+            raise InUse("a new container uses its files")
         self._unpacked_again.add(layer)
         await self._host.containerd.unpack(images)
 
