@@ -202,9 +202,9 @@ bench-%: deb ## Run one benchmark; the last line of its output is JSON (root)
 
 bench-vip bench-etcd-leader-transfer bench-grpc-memory bench-fleet: apt-test
 
-# These two run from the source tree, and need no package.
-.PHONY: bench-fanout bench-artifacts
-bench-fanout bench-artifacts: bench-%: $(READY)
+# These run from the source tree, and need no package.
+.PHONY: bench-fanout bench-artifacts bench-pull
+bench-fanout bench-artifacts bench-pull: bench-%: $(READY)
 	$(NEEDS_ROOT)
 	@sh packaging/apt-needs ip=iproute2 nsenter=util-linux $(if $(filter fanout,$*),ssh=openssh-client sshd=openssh-server)
 	@$(PYTHON) -m tests.bench.$*

@@ -48,6 +48,10 @@ class Rebuildable:
         """Return whether the state was moved aside in this boot, and its component has not recovered since."""
         return self._mark(host).exists()
 
+    def record_try(self, host: Host) -> None:
+        """Make `was_tried` hold. Call this if the component has removed the state, and nothing is left to move."""
+        files.write(self._mark(host), str(self.home))
+
     async def move_aside(self, host: Host, paths: Sequence[Path], why: str) -> bool:
         """Rename those of `paths` that exist, durably and in order, and emit an event with the evidence `why`.
 
@@ -65,7 +69,7 @@ class Rebuildable:
         files.make_directory(host.path(copy.parent), 0o700)
         for path in present:
             files.move(host.path(path), host.path(copy / path.relative_to(self.home)))
-        files.write(self._mark(host), str(self.home))
+        self.record_try(host)
         host.event(STATE_MOVED_ASIDE, f"{why}; moved to {copy}", tuple(map(str, present)))
         await asyncio.to_thread(_prune, self._copies(host), spare=1)
         return True

@@ -241,7 +241,9 @@ async def remove_images(host: Host, damaged: DamagedImages) -> None:
     for image in damaged.images:
         await docker.discard_image(image.id)
     # Docker skips a layer with damaged records at its start, and then neither removes nor overwrites it.
-    await _layer_state(host, damaged.layer).move_aside(host, list(dict.fromkeys(leftovers)), damaged.evidence)
+    layer_state = _layer_state(host, damaged.layer)
+    await layer_state.move_aside(host, list(dict.fromkeys(leftovers)), damaged.evidence)
+    layer_state.record_try(host)
     for image in damaged.images:
         files.remove(image.record)
     host.event(reasons.IMAGE_REPAIRED, f"{damaged.evidence}; loading it again", ())

@@ -18,7 +18,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system import log
 
-from kubefort_agent.host import Host, bolt, containerd_damage
+from kubefort_agent.host import Host, aside, bolt, containerd_damage, docker_damage
 from kubefort_agent.host.containerd import NAMESPACE, full_reference
 from kubefort_agent.host.containerd_config import CRI
 from kubefort_agent.host.containerd_store import SNAPSHOTTERS, Container, Store, Token
@@ -71,12 +71,18 @@ class DamageWatch:
                 self._report.warn(f"damaged {topic}", ())
             return
         try:
-            state = docker.state(spec.running)
-            found = await state.damage(self._host) if state.containers and spec.reaches("node") else None
-            self._report.warn("damaged docker", (found.obstacle,) if found and found.obstacle else ())
+            await self._check_docker(spec)
             await self._check_containerd(spec)
         except (KubefortError, OSError) as error:
             _log.debug("cannot check the container runtime's data", error=describe(error))
+
+    async def _check_docker(self, spec: NodeSpec) -> None:
+        host, state = self._host, docker.state(spec.running)
+        found = await state.damage(host) if state.containers and spec.reaches("node") else None
+        self._report.warn("damaged docker", (found.obstacle,) if found and found.obstacle else ())
+        if state.containers and state.all_run(host):
+            for each in aside.tried(host, docker_damage.home(host)):
+                await each.recovered(host)
 
     async def _check_containerd(self, spec: NodeSpec) -> None:
         host = self._host

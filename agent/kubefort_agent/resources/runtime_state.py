@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 
-from kubefort_agent.host import Host, aside, containerd_damage, docker, docker_damage
+from kubefort_agent.host import Host, containerd_damage, docker, docker_damage
 from kubefort_agent.host.containerd_config import UNIT
 from kubefort_agent.host.containerd_store import Token
 from kubefort_agent.host.layers import Comparer
@@ -68,11 +68,16 @@ class DockerState(Resource):
         found = await self.damage(host)
         return (found.evidence,) if found and not found.obstacle else ()
 
+    def all_run(self, host: Host) -> bool:
+        """Return whether `damage` found all containers running, and none has started or exited since."""
+        return host.check_cache.get(self.key) == (docker.change_token(host.root), self)
+
     async def damage(self, host: Host) -> docker_damage.Damage | docker_damage.DamagedImages | None:
         """Return what keeps a container from running, if that is known to be damage."""
         token = docker.change_token(host.root)
-        if token is not None and host.check_cache.get(self.key) == (token, self):
+        if token is not None and self.all_run(host):
             return None
+        host.check_cache.pop(self.key, None)
         with contextlib.suppress(KubefortError, OSError):
             if not await docker.is_up():
                 return await docker_damage.inspect(host)
@@ -81,8 +86,6 @@ class DockerState(Resource):
                 comparer = host.check_cache.setdefault("docker layers", Comparer())
                 assert isinstance(comparer, Comparer)
                 return await docker_damage.inspect_images(host, comparer, failing)
-            for state in aside.tried(host, docker_damage.home(host)):
-                await state.recovered(host)
             host.check_cache[self.key] = token, self
         return None
 

@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import grpc
 import msgspec
@@ -28,7 +29,7 @@ from kubefort_agent.service.coordinator_client import CoordinatorClient
 
 from tests.lab import archive
 from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
-from tests.support.agent.containerd import SUITES, RealContainerd
+from tests.support.agent.containerd import RealContainerd
 from tests.support.agent.specs import make_spec
 from tests.support.servers import mirror
 from tests.support.servers.registry import docker_registry
@@ -51,6 +52,10 @@ DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "zeros": lambda data: bytes(len(data)),
     "zeros-after-8k": lambda data: data[:8192].ljust(len(data), b"\0"),
 }
+
+
+def slow(*cases: str) -> list[Any]:
+    return [pytest.param(each, marks=pytest.mark.slow) for each in cases]
 
 
 def damage(file: Path, how: str) -> None:
@@ -122,7 +127,7 @@ class Node:
 BASE = mirror.tarball({"base": PROGRAM})
 
 
-@pytest.fixture(params=[pytest.param(each, marks=() if each == "2.1" else pytest.mark.slow) for each in SUITES])
+@pytest.fixture(params=[*slow("1.6", "1.7"), "2.1"])
 def node(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     fakes = FakeBinaries(tmp_path)
     for name, body in (("systemctl", SYSTEMCTL), ("sync", ""), ("journalctl", JOURNALCTL)):
@@ -155,7 +160,7 @@ async def running(node: Node) -> AsyncIterator[Node]:
         yield node
 
 
-@pytest.mark.parametrize("how", ["empty", "zeros"])
+@pytest.mark.parametrize("how", ["empty", *slow("zeros")])
 async def test_shared_layer_is_unpacked_again_without_a_network(running: Node, how: str) -> None:
     running.registry.close()
     running.crash(APP)
@@ -177,7 +182,7 @@ async def test_application_that_crashes_changes_nothing(running: Node) -> None:
 
 
 @pytest.mark.parametrize("registry", ["up", "down"])
-@pytest.mark.parametrize("blob", ["damaged", "discarded"])
+@pytest.mark.parametrize("blob", ["damaged", *slow("discarded")])
 async def test_image_is_fetched_again_or_named(running: Node, blob: str, registry: str) -> None:
     running.crash(APP)
     for file in running.copies("base"):
@@ -248,7 +253,7 @@ def started(node: Node) -> Iterator[None]:
         process.wait()
 
 
-@pytest.mark.parametrize("how", DAMAGES)
+@pytest.mark.parametrize("how", [*slow("empty", "truncated", "zeros"), "zeros-after-8k"])
 @pytest.mark.parametrize("database", ["records_file", "snapshots_file"])
 async def test_damaged_database_is_rebuilt(node: Node, database: str, how: str) -> None:
     with node.containerd.running():
@@ -273,7 +278,7 @@ async def test_damaged_database_is_rebuilt(node: Node, database: str, how: str) 
         assert (await state.diff(node.host), await node.findings()) == ((), [])
 
 
-@pytest.mark.parametrize("obstacle", ["namespace", "running", "rebuilt", "full-disk"])
+@pytest.mark.parametrize("obstacle", ["namespace", "running", *slow("rebuilt", "full-disk")])
 async def test_damaged_database_is_left_alone(node: Node, obstacle: str) -> None:
     with node.containerd.running():
         await node.fill()

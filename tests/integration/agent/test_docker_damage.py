@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import docker as sdk
@@ -75,10 +75,9 @@ class Daemon:
 
 
 @pytest.fixture
-async def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Daemon:
+async def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Daemon]:
     machine.install({"dockerd": "docker.io"})
     fakes, host, run = FakeBinaries(tmp_path), Host(tmp_path / "root"), Path(tempfile.mkdtemp())  # a short socket path
-    request.addfinalizer(lambda: shutil.rmtree(run))
     for name, body in (("systemctl", SYSTEMCTL), ("sync", ""), ("journalctl", JOURNALCTL)):
         fakes.add(name, body)
     monkeypatch.setenv("PATH", f"{fakes.directory}:{os.environ['PATH']}")
@@ -92,7 +91,8 @@ async def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytes
     with daemon.started():
         await daemon.converge()
         assert await STATE.damage(host) is None
-    return daemon
+    yield daemon
+    shutil.rmtree(run)
 
 
 @pytest.mark.parametrize(

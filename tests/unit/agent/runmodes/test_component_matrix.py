@@ -50,7 +50,7 @@ def unit(name: str, facts: HostFacts = FACTS, **cluster: Any) -> dict[str, dict[
 
 def container(name: str, facts: HostFacts = FACTS, **cluster: Any) -> Container:
     made = context(facts=facts, **cluster)
-    _, image, only = docker.resources(component(name, made), made, ())
+    *_, image, only = docker.resources(component(name, made), made, ())
     assert isinstance(image, DockerImage)
     assert isinstance(only, Container)
     assert image.artifact.ref == only.image
