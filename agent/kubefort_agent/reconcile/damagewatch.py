@@ -97,12 +97,14 @@ class DamageWatch:
             self._report.warn("damaged containerd", (obstacle,) if obstacle else ())
             return
         self._report.warn("damaged containerd", self._unknown_containers(store))
+        if is_paused(spec):
+            return
         containerd_damage.remember_users(host, store)
         if store.images:
             await containerd_damage.state(store).recovered(host)
-        if store.snapshotter in SNAPSHOTTERS and not is_paused(spec):
+        if store.snapshotter in SNAPSHOTTERS:
             await self._check_images(store, spec)
-        if not self._unknown and self._seen.keys() <= self._verified and not is_paused(spec):
+        if not self._unknown and self._seen.keys() <= self._verified:
             self._token = store.token
 
     def _unknown_containers(self, store: Store) -> tuple[Check, ...]:
