@@ -40,6 +40,7 @@ nav:
       - etcd has unexpected data: recovery/unexpected-data.md
       - etcd is full: recovery/etcd-full.md
       - Expired certificates: recovery/expired-certificates.md
+      - Wrong clock: recovery/wrong-clock.md
       - Power outage: recovery/power-outage.md
       - Stuck or failed operation: recovery/failed-operation.md
       - Compromised host or key: recovery/compromised.md

@@ -13,7 +13,7 @@ from cryptography.x509.oid import NameOID
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.pki import identity
-from kubefort.pki.ca import CERTIFICATE_LIFETIME, CertificateAuthority, csr_for, issued_before
+from kubefort.pki.ca import BACKDATED, CERTIFICATE_LIFETIME, CertificateAuthority, csr_for, issued_before
 
 from kubefort_agent.host.child import serve
 
@@ -95,9 +95,12 @@ def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float)
     lines += _wrong_names(found, wanted)
     if lifetime_remaining(pem) < share:
         lines.append(f"expires at {found.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ} and is due for renewal")
-    if issued_before(found.not_valid_before_utc.timestamp(), wanted.issued_after):
+    now = datetime.datetime.now(datetime.timezone.utc)
+    # No certificate that is valid now could satisfy a request from a clock that was ahead.
+    can_satisfy = wanted.issued_after <= (now + BACKDATED).timestamp()
+    if can_satisfy and issued_before(found.not_valid_before_utc.timestamp(), wanted.issued_after):
         lines.append(f"was issued at {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}, before the requested renewal")
-    if found.not_valid_before_utc > datetime.datetime.now(datetime.timezone.utc):
+    if found.not_valid_before_utc > now:
         lines.append(f"is not valid before {found.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}")
     return tuple(lines)
 

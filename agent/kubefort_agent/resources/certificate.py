@@ -14,7 +14,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before
-from kubefort_agent.resources.pair import jittered_hour, stored_pair, valid_pair
+from kubefort_agent.resources.pair import check_period, stored_pair, valid_pair
 from kubefort_agent.resources.starts import forget_start
 from kubefort_agent.resources.undo import Undo
 from kubefort_agent.resources.undo_files import RemoveDirectory, RestoreFile
@@ -56,7 +56,7 @@ class CertificateFiles(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         ca = CA_FILES[self.certificate.ca]
         fingerprints = tuple(fingerprint(host.resolve(path)) for path in (self.path, self.key_path, ca))
-        token = (fingerprints, self.certificate, jittered_hour(fingerprints[0]))
+        token = (fingerprints, self.certificate, check_period(fingerprints[0]))
         return await host.cached_check(self.key, token, lambda: self._check(host, ca))
 
     async def _check(self, host: Host, ca: Path) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.file import before
-from kubefort_agent.resources.pair import jittered_hour, stored_pair, valid_pair
+from kubefort_agent.resources.pair import check_period, stored_pair, valid_pair
 from kubefort_agent.resources.undo import Undo
 from kubefort_agent.resources.undo_files import RestoreFile
 
@@ -55,7 +55,7 @@ class Kubeconfig(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         file = fingerprint(host.path(self.path))
-        token = (file, fingerprint(host.path(self.ca)), self, jittered_hour(file))
+        token = (file, fingerprint(host.path(self.ca)), self, check_period(file))
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from kubefort_agent.resources.secret import CACHE_DIRECTORY
 
 CERTIFICATES = CACHE_DIRECTORY / "certificates"
 HOUR_NS = 3_600_000_000_000
+CLOCK_STEP_NS = 10_000_000_000
 
 LOCAL_SIGNING_THRESHOLD = 0.02
 """Below this fraction of its lifetime (a week of a year), a certificate is signed locally if that is possible."""
@@ -81,6 +82,10 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
     return signed, key
 
 
-def jittered_hour(fingerprint: tuple[int, ...] | None) -> int:
-    """Return an hour counter offset by the file's mtime, so that hosts do not check certificates at the same time."""
-    return (time.time_ns() + (fingerprint[2] if fingerprint else 0)) // HOUR_NS
+def check_period(fingerprint: tuple[int, ...] | None) -> tuple[int, int]:
+    """Return a value that changes when a certificate must be checked again: every hour, and when the clock is set.
+
+    The hour is offset by the file's mtime, so that hosts do not check certificates at the same time.
+    """
+    now = time.time_ns()
+    return (now + (fingerprint[2] if fingerprint else 0)) // HOUR_NS, (now - time.monotonic_ns()) // CLOCK_STEP_NS

@@ -41,6 +41,7 @@ from kubefort_agent.reconcile.runtimewatch import RuntimeWatch
 from kubefort_agent.reconcile.service_forwarding import ForwardingWatch
 from kubefort_agent.reconcile.servicewatch import ServiceWatch
 from kubefort_agent.reconcile.state import SpecFile, mend_records
+from kubefort_agent.reconcile.tokenwatch import TokenWatch
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.resources import secret
 from kubefort_agent.service import coordinator_address
@@ -161,6 +162,7 @@ class Agent:
                 KubeletWatch(lambda: self._specs.spec, self._host).run(),
                 LeftoverWatch(lambda: self._specs.spec, self._host).run(),
                 DamageWatch(self._report, lambda: self._specs.spec, self._host).run(),
+                TokenWatch(self._host, self._report, lambda: self._specs.spec).run(),
                 self._health.run(),
                 watch_reboot_required(self._report),
                 watch_neighbor_limit(self._report, self._host),

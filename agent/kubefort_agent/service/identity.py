@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kubefort.errors import InvalidInput, KubefortError
-from kubefort.pki.enrolment_state import readmission_hint
+from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import PENDING, Identity, new_csr, new_key
 from kubefort.system import files, log
 from kubefort.system.retry import backoff
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2 import Trust
 
 RENEW_BELOW = 1 / 3
+LIFETIME_S = 365 * 86400.0
+"""The lifetime of a client certificate. Its validity period is longer, because it starts in 1970."""
 POLL_INTERVAL_S = 3600.0
 
 _log = log.get("identity")
@@ -58,14 +60,14 @@ def validity_error(certificate: Path) -> str:
     except InvalidInput as error:
         return str(error)
     not_after, hint = _decode(certificate)["notAfter"], readmission_hint(common_name(certificate))
-    return f"this host's client certificate expired at {not_after}: {hint}"
+    return f"this host's client certificate expired at {not_after}: {unless_clock_is_wrong(hint)}"
 
 
 def lifetime_remaining(certificate: Path) -> float:
     """Return the fraction of the certificate's lifetime that remains: 1 when new, 0 or less when expired."""
     fields = _decode(certificate)
     not_before, not_after = ssl.cert_time_to_seconds(fields["notBefore"]), ssl.cert_time_to_seconds(fields["notAfter"])
-    return (not_after - time.time()) / max(not_after - not_before, 1.0)
+    return min(1.0, (not_after - time.time()) / min(max(not_after - not_before, 1.0), LIFETIME_S))
 
 
 async def keep_valid(directory: Path, source: CoordinatorClient) -> None:

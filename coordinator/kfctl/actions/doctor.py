@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import time
 from pathlib import Path
 
 import click
@@ -11,10 +12,13 @@ from kubefort.diagnosis.hosts import unhealthy
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
+from kubefort.model.concerns import MAX_CLOCK_SKEW_S, clock_ahead
 from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.health import Problem, Reason
+from kubefort.model.overview import Overview
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
+from kubefort.model.text import duration
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
@@ -37,8 +41,9 @@ async def examine(
     """Return all findings. An unavailable coordinator is reported as a finding. `quiet` prints nothing."""
     try:
         async with connect(config, redact=redact) as client:
+            asked = time.time()
             overview = await client.checked_overview(query, thorough=True)
-            found = [*findings(overview, advice=True)]
+            found = [*findings(overview, advice=True), *_own_clock(overview, asked, time.time())]
             if not await client.bundles():
                 found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
@@ -59,6 +64,17 @@ async def examine_host(config: Path, *, components: bool = False) -> tuple[Probl
     spec = stored_spec()
     damage = damaged_files.problems(spec, spec.node.name if spec else "HOST")
     return (*damage, *found, *await _services(), *_host_certificate(), *_operator_certificate(config))
+
+
+def _own_clock(overview: Overview, asked: float, answered: float) -> list[Problem]:
+    """Compare this machine's clock with a time on which hosts and the coordinator agree: they may all be wrong."""
+    ahead = overview.time - min(max(overview.time, asked), answered)
+    timed = (host for host in overview.known_hosts if host.connected and host.status and host.status.facts.time)
+    if abs(ahead) <= MAX_CLOCK_SKEW_S or not any(abs(clock_ahead(host)) <= MAX_CLOCK_SKEW_S for host in timed):
+        return []
+    what = f"the cluster's clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} this machine's"
+    command = "timedatectl    # here and on the coordinator's host; correct the clock that is wrong"
+    return [Problem(Reason.CLOCK_SKEW, what, "", command, severity="warning")]
 
 
 async def _components() -> list[Problem]:

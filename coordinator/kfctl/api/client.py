@@ -23,6 +23,7 @@ from kubefort.model.phases import with_phases
 from kubefort.model.power import PowerReading
 from kubefort.model.status import Event
 from kubefort.pki import identity
+from kubefort.pki.enrolment_state import unless_clock_is_wrong
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
@@ -65,12 +66,13 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
         if "," in address:
             return Unavailable(
                 f"cannot reach any of the coordinators at {address}",
-                "run `systemctl status kubefort-coordinator` on their hosts; if etcd has a quorum, a leader is elected "
-                "within 15s. There, run `kfctl etcd defrag` if etcd is full, or `kfctl etcd restore` if it is lost",
+                "run `systemctl status kubefort-coordinator` and `date` on their hosts; if etcd has a quorum, a leader "
+                "is elected within 15s. There, run `kfctl etcd defrag` if etcd is full, or `kfctl etcd restore` if it "
+                "is lost",
             )
         return Unavailable(
             f"cannot reach the coordinator at {address}" + (f" ({why})" if why else ""),
-            "run `systemctl status kubefort-coordinator` on its host, and check for a firewall in between; "
+            "run `systemctl status kubefort-coordinator` and `date` on its host, and check for a firewall in between; "
             "to check a host without the coordinator, run `kfctl doctor` on that host",
         )
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -352,8 +354,10 @@ async def connect(config: Path, *, redact: bool = False) -> AsyncIterator[Client
     if renewal_due and operator.identity.lifetime_remaining <= 0:
         raise Refused(
             f"the operator certificate in {config} expired at {operator.identity.expires:%Y-%m-%d %H:%M} UTC",
-            "run `kfctl init` as root on the only coordinator's host, or remove the file on one of three coordinators; "
-            "on other machines, remove the file and run `kfctl operator request`",
+            unless_clock_is_wrong(
+                "run `kfctl init` as root on the only coordinator's host, or remove the file on one of three "
+                "coordinators; on other machines, remove the file and run `kfctl operator request`"
+            ),
         )
     async with Client(operator, config, redact=redact) as client:
         await client.follow_fleet_ca()

@@ -20,7 +20,7 @@ from kubefort.model import document
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import NodeSpec
 from kubefort.pki import fleet_ca, identity
-from kubefort.pki.enrolment_state import readmission_hint
+from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 from kubefort.system.retry import backoff, within
@@ -138,7 +138,7 @@ def check_valid(who: Identity) -> None:
     if who.lifetime_remaining <= 0:
         raise Refused(
             f"this host's client certificate expired at {who.expires:%Y-%m-%d %H:%M} UTC",
-            readmission_hint(who.common_name),
+            unless_clock_is_wrong(readmission_hint(who.common_name)),
         )
 
 

@@ -43,12 +43,14 @@ class Caller:
     """The client of an RPC.
 
     `organization`, `name` and `key` (the public key hash) are "" without a client certificate. `address` has no port.
+    `expires` is the Unix time at which the certificate expires.
     """
 
     organization: str
     name: str
     address: str
     key: str = ""
+    expires: float = field(default=0.0, compare=False)
 
 
 CALLER: contextvars.ContextVar[Caller] = contextvars.ContextVar("caller")
@@ -58,7 +60,8 @@ CALLER: contextvars.ContextVar[Caller] = contextvars.ContextVar("caller")
 def identify(certificate: str, address: str) -> Caller:
     """Return the caller that a PEM client certificate names, whether or not it has any access."""
     presented = identity.load_certificate(certificate)
-    return Caller(*identity.subject_names(presented), address, identity.public_key_hash(presented))
+    key, expires = identity.public_key_hash(presented), presented.not_valid_after_utc.timestamp()
+    return Caller(*identity.subject_names(presented), address, key, expires)
 
 
 def authorise(method: str, certificate: str, address: str, records: Records) -> Caller:

@@ -28,7 +28,7 @@ from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.overview import Overviews
-from kubefort_coordinator.cluster import bundle_admission, etcd_status, power_guards
+from kubefort_coordinator.cluster import bundle_admission, clocks, etcd_status, power_guards
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
@@ -161,6 +161,7 @@ class Control(ControlServiceServicer):
         if request.host:
             check_host_name(request.host)
         labels, taints = dict(request.labels), document.decode(request.taints or b"[]", tuple[Taint, ...], "the taints")
+        clocks.require_undisputed(self._coordinator, "create a token")
         token = self._coordinator.tokens.create(
             role,
             request.lifetime_s,
@@ -248,6 +249,7 @@ class Control(ControlServiceServicer):
             user, groups, default_s = admin.common_name, admin.organizations, CERTIFICATE_LIFETIME.total_seconds()
         else:
             raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
+        clocks.require_undisputed(coordinator, "issue a kubeconfig")
         ca = coordinator.credentials.ca("kubernetes")
         return wire.IssueKubeconfigResponse(
             certificate=ca.sign(

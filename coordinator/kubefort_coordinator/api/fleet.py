@@ -350,7 +350,10 @@ class Fleet(FleetServiceServicer):
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
         caller, coordinator = CALLER.get(), self._coordinator
-        signed = coordinator.pki.fleet_ca.sign(request.csr, caller.name, (caller.organization,))
+        # A renewal never shortens a certificate: this clock may be behind, and an expired client cannot renew.
+        signed = coordinator.pki.fleet_ca.sign(
+            request.csr, caller.name, (caller.organization,), at_least_until=caller.expires
+        )
         key_hash = identity.certificate_hash(signed)
         if caller.organization == identity.OPERATORS:
             if caller.key in coordinator.records.fleet_ca().old_keys:

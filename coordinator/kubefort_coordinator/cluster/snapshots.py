@@ -77,7 +77,8 @@ def usable(coordinator: Coordinator) -> list[SnapshotRecord]:
 def expired(coordinator: Coordinator, names: Iterable[str], newer: Iterable[SnapshotRecord]) -> set[str]:
     """Return those of `names` that the snapshots `newer` expire. An import expires none: its name proves no age."""
     count = coordinator.records.require_cluster().cluster.etcd_snapshots.retention
-    return retention.expired(names, (each.name for each in newer if not each.imported), count)
+    verified = retention.current((each.name for each in newer if not each.imported), coordinator.clock())
+    return retention.expired(names, verified, count)
 
 
 def check_syntax(name: str) -> None:
@@ -376,7 +377,8 @@ async def _healthy_endpoint(etcd: EtcdClient) -> str:
 
 
 def _free_name(coordinator: Coordinator, prefix: str) -> str:
-    return retention.next_name(prefix, (record.name for record in coordinator.records.snapshots()), coordinator.clock())
+    names, now = (record.name for record in coordinator.records.snapshots()), coordinator.clock()
+    return retention.next_name(prefix, retention.current(names, now), now)
 
 
 def _copy(source: Path, target: Path) -> None:

@@ -13,6 +13,7 @@ from kubefort.model import windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments, suspends_schedule
 
+from kubefort_coordinator.cluster import clocks
 from kubefort_coordinator.cluster.health import health_gates, host_health
 from kubefort_coordinator.cluster.rollout_order import rollout_order
 from kubefort_coordinator.context import Coordinator
@@ -20,7 +21,10 @@ from kubefort_coordinator.state.records import HealthBaseline, HostRecord
 
 
 async def due(coordinator: Coordinator) -> RebootArguments | None:
-    """Return the next batch if a window is open, no operation runs and the cluster is healthy. Raises Unavailable."""
+    """Return the next batch if a window is open by every clock, no operation runs and the cluster is healthy.
+
+    Raises Unavailable.
+    """
     record = coordinator.records.cluster()
     if record is None or not record.bootstrapped or (record.upgrade is not None and not record.upgrade.done):
         return None
@@ -37,7 +41,7 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
         for host in members
         if host.reboot.ended < opened.timestamp() and (schedule.update or _needs_reboot(coordinator, host))
     ]
-    if not waiting or not await _is_healthy(coordinator, members):
+    if not waiting or clocks.compare(coordinator).differ or not await _is_healthy(coordinator, members):
         return None
     hosts, workers = rollout_order(coordinator, waiting), {host.name for host in members if host.role != CONTROL_PLANE}
     size = max_unavailable_count(str(schedule.max_unavailable), len(workers)) if hosts[0] in workers else 1

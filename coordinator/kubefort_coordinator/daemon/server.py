@@ -20,6 +20,7 @@ from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.cluster import cordon, power_view, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import (
+    clock,
     host_addresses,
     kube_proxy_gc,
     power,
@@ -44,6 +45,7 @@ CONTROLLERS: Mapping[str, Callable[[Coordinator, Runner], Coroutine[None, None, 
     "service-addresses": lambda coordinator, _: service_addresses.run(coordinator),
     "host-addresses": lambda coordinator, _: host_addresses.run(coordinator),
     "returned-hosts": lambda coordinator, _: returned_hosts.run(coordinator),
+    "clock": lambda coordinator, _: clock.run(coordinator),
     "power": lambda coordinator, runner: power.Controller(coordinator, runner).run(),
     "power-readings": lambda coordinator, _: power_view.poll(coordinator),
 }

@@ -6,25 +6,17 @@ import grpc
 
 from kubefort_coordinator.context import Coordinator
 
-RENEWED_S = 182 * 86400.0
-POLL_INTERVAL_S = 3600.0
-
 
 class ServerCertificate:
-    """Reissued every six months, for a new address, and at each step of a rotation of the fleet CA."""
+    """Reissued for a new address, and at each step of a rotation of the fleet CA. It lasts as long as that CA."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._issued_for = self._wanted()
         self._current = self._issue()
 
-    def _wanted(self) -> tuple[int, str, str]:
-        coordinator = self._coordinator
-        return (
-            int(coordinator.clock() // RENEWED_S),
-            coordinator.pki.fleet_bundle,
-            coordinator.records.settings().address,
-        )
+    def _wanted(self) -> tuple[str, str]:
+        return self._coordinator.pki.fleet_bundle, self._coordinator.records.settings().address
 
     def _issue(self) -> tuple[bytes, bytes, bytes]:
         pki = self._coordinator.pki
@@ -38,7 +30,7 @@ class ServerCertificate:
             seen = changed.count
             if (wanted := self._wanted()) != self._issued_for:
                 self._issued_for, self._current = wanted, self._issue()
-            await changed.wait(seen, POLL_INTERVAL_S)
+            await changed.wait(seen)
 
     def credentials(self, *, mutual: bool) -> grpc.ServerCredentials:
         """Return the credentials for one port. With `mutual`, clients must present a certificate."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 from collections.abc import Callable
 
@@ -69,6 +70,7 @@ class Credentials:
         if cached is None or cached[0] != current:
             key = identity.new_key()
             csr = identity.new_csr(key, COMMON_NAME)
-            cached = self._issued[name] = (current, (key, ca.sign(csr, COMMON_NAME, organizations)))
+            signer = dataclasses.replace(ca, from_epoch=True)  # the clock may be set back within the same day
+            cached = self._issued[name] = (current, (key, signer.sign(csr, COMMON_NAME, organizations)))
         key, certificate = cached[1]
         return ca.certificate.encode(), certificate.encode(), key.encode()

@@ -72,13 +72,13 @@ class Pki:
     def ensure_fleet_ca(self) -> CertificateAuthority:
         """Return `fleet_ca`. Create the first version if it is missing."""
         if self._fleet().version == 1:
-            self._make_ca(_FLEET, fleet_ca.FIRST_NAME)
+            self._make_ca(_FLEET, fleet_ca.FIRST_NAME, from_epoch=True)
         return self.fleet_ca
 
     def ensure_next_fleet_ca(self) -> None:
         """Create the next version of the fleet CA if it is missing. Nothing uses it until a rotation is recorded."""
         version = self._fleet().version + 1
-        self._make_ca(_versioned(_FLEET, version), fleet_ca.common_name(version, self.fleet_id))
+        self._make_ca(_versioned(_FLEET, version), fleet_ca.common_name(version, self.fleet_id), from_epoch=True)
 
     def ensure_cluster_keys(
         self, algorithm: KeyAlgorithm, given: Mapping[CAName, CertificateAuthority] | None = None
@@ -130,12 +130,16 @@ class Pki:
         record = self._fleet()
         versions = (record.version, record.version + 1) if record.step == "use" else (record.version,)
         for version in {*versions} - self._fleet_cas.keys():
-            self._fleet_cas[version] = self._ca(_versioned(_FLEET, version))
+            self._fleet_cas[version] = dataclasses.replace(self._ca(_versioned(_FLEET, version)), from_epoch=True)
         return [self._fleet_cas[version] for version in versions]
 
     @property
     def fleet_ca(self) -> CertificateAuthority:
-        """The CA that signs the certificates of agents and operators."""
+        """The CA that signs the certificates of agents and operators.
+
+        They are valid from 1970. A start time would protect nothing, because access depends on the recorded key, but
+        one from a clock that was ahead would lock the owner out after the correction.
+        """
         return self._trusted()[-1]
 
     @property
@@ -180,7 +184,10 @@ class Pki:
                 files.sync_directory(path.parent)
 
     def server(self, address: str, key: str = "") -> tuple[str, str]:
-        """Return a server's key and certificate chain (PEM). Without `key`, the one that is stored on disk is used."""
+        """Return a server's key and certificate chain (PEM). Without `key`, the one that is stored on disk is used.
+
+        The certificate is valid for as long as its CA, whose key is in the same directory, whatever the clock shows.
+        """
         ca, name = self._trusted()[0], f"{_versioned('pki/server', self._fleet().version)}.key"
         if not key:
             if (path := self._directory / name).exists() and files.is_torn(path.read_bytes()):
@@ -195,7 +202,12 @@ class Pki:
             dns.append(address)
         request = identity.new_csr(key, identity.SERVER_NAME)
         leaf = ca.sign(
-            request, identity.SERVER_NAME, usages=("server",), dns_names=dict.fromkeys(dns), ip_addresses=addresses
+            request,
+            identity.SERVER_NAME,
+            usages=("server",),
+            dns_names=dict.fromkeys(dns),
+            ip_addresses=addresses,
+            at_least_until=identity.not_after(ca.certificate),
         )
         return key, leaf + ca.certificate
 
@@ -346,14 +358,14 @@ class Pki:
             raise KubefortError(f"{path} is damaged and cannot be regenerated", hint)
         return content
 
-    def _make_ca(self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256") -> CertificateAuthority:
+    def _make_ca(
+        self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256", *, from_epoch: bool = False
+    ) -> CertificateAuthority:
         """Create a CA if it is missing. A key left by a crash is reused; a certificate without its key is an error."""
         if not (self._directory / f"{stem}.crt").exists():
             self._make_key(f"{stem}.key", algorithm)
-            self._make(
-                f"{stem}.crt",
-                lambda: CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name).certificate,
-            )
+            made = CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name, from_epoch=from_epoch)
+            self._make(f"{stem}.crt", lambda: made.certificate)
         return self._ca(stem)
 
     def _ca(self, stem: str) -> CertificateAuthority:

@@ -17,6 +17,7 @@ from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.cluster import Role, Taint
+from kubefort.pki.ca import BACKDATED
 from kubefort.system import log
 
 from kubefort_coordinator.state.records import Records, TokenRecord
@@ -96,9 +97,10 @@ class Tokens:
             if old.expires < self._clock() - TOKEN_LIFETIME_S:
                 self._records.delete_token(old.id)
         id, secret = _random(6), _random(16)
-        expires = self._clock() + (lifetime_s or TOKEN_LIFETIME_S)
+        now = self._clock()
+        expires = now + (lifetime_s or TOKEN_LIFETIME_S)
         self._records.put_token(
-            TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by, labels, taints)
+            TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by, labels, taints, now)
         )
         return f"{id}.{secret}"
 
@@ -131,6 +133,12 @@ class Tokens:
         if record.expires <= self._clock():
             moment = datetime.datetime.fromtimestamp(record.expires, datetime.timezone.utc)
             raise Refused(f"this token expired at {moment:%Y-%m-%d %H:%M:%S} UTC", _HINT)
+        if record.created > self._clock() + BACKDATED.total_seconds():  # it would outlive its lifetime
+            moment = datetime.datetime.fromtimestamp(record.created, datetime.timezone.utc)
+            raise Refused(
+                f"this token is not valid before {moment:%Y-%m-%d %H:%M:%S} UTC, when it was created",
+                f"check the coordinator's clock; if it is right, {_HINT}",
+            )
         if record.uses_left < 1 and not spent_before:
             raise Refused("this token has no uses left", _HINT)
         return record

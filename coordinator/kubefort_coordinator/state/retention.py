@@ -19,6 +19,7 @@ MAX_NAMED = 20
 """The most snapshots that can be saved with a name. They never expire, and they share a disk with etcd."""
 
 _TIME = "%Y%m%dT%H%M%SZ"
+_MAX_AHEAD_S = 2 * 86400.0
 
 
 def next_name(prefix: str, names: Iterable[str], now: float) -> str:
@@ -36,6 +37,15 @@ def series_of(name: str) -> str:
     """Return the series of a snapshot, or "" for one that never expires."""
     match = re.fullmatch(r"(.+)-[0-9]{8}T[0-9]{6}Z", name)
     return match[1] if match and match[1] in SERIES else ""
+
+
+def current(names: Iterable[str], now: float) -> list[str]:
+    """Return `names` without those that are days ahead of `now`, which neither expire nor count until then.
+
+    Either the clock is behind, and they are the newest, or it was ahead, and they would dictate all later names.
+    """
+    limit = time.strftime(_TIME, time.gmtime(now + _MAX_AHEAD_S))
+    return [name for name in names if not series_of(name) or name.rpartition("-")[2] <= limit]
 
 
 def expired(names: Iterable[str], verified: Iterable[str], retention: int) -> set[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kubefort.diagnosis import hosts, releases, vip
+from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.crash_signatures import explain
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
@@ -130,8 +131,10 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
 
 
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
-    """Return the newest verified etcd snapshot, or None."""
-    return max((each for each in overview.snapshots if each.verified), key=lambda each: each.created, default=None)
+    """Return the newest verified etcd snapshot, or None. One from the future counts only if there is no other."""
+    verified = [each for each in overview.snapshots if each.verified]
+    past = [each for each in verified if each.created <= overview.time + MAX_CLOCK_SKEW_S]
+    return max(past or verified, key=lambda each: each.created, default=None)
 
 
 def _is_established(overview: Overview) -> bool:

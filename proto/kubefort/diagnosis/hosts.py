@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 from kubefort.diagnosis import bgp, power
@@ -166,7 +167,16 @@ def _check(reason: Reason, check: Check, name: str) -> _Words:
     return prefix + check.message, "" if repeats_fix else f'the host suggests: "{check.hint}"', fix_for(check, name)
 
 
+def _utc(seconds: float) -> str:
+    """Format a Unix time. It is limited to the years that have four digits, because it may come from a host."""
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(min(max(seconds, 0.0), 253402300799.0)))
+
+
 def _certificate(reason: Reason, each: CertificateState, name: str, now: float) -> _Words:
+    if reason == Reason.CLOCK_SKEW:
+        what = f"the clock shows {_utc(now)}, but the cluster's CA is not valid before {_utc(each.not_before)}"
+        why = "the clock is behind, or was ahead when the CA was created"
+        return what, why, f"on {name}: timedatectl    # correct the clock"
     if reason == Reason.CERTIFICATE_EXPIRING:
         left = f"{duration(each.not_after - now)} left" if each.not_after > now else "already expired"
         why = f"{left}; it should have been renewed automatically in the last third of its lifetime"
@@ -237,8 +247,9 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
         case Reason.CLOCK_SKEW:
             ahead = concerns.clock_ahead(host)
             what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
-            why = "certificates, leases and VRRP advertisements require synchronized clocks"
-            return what, why, f"on {name}: timedatectl    # compare with the coordinator's host"
+            why = f"the coordinator's clock shows {_utc(overview.time)}; certificates and leases need equal clocks"
+            other = overview.address or "the coordinator's host"
+            return what, why, f"on {name}: timedatectl\non {other}: timedatectl    # correct the clock that is wrong"
         case Reason.UNKNOWN:
             return "the state of BGP is unknown", "BIRD did not answer in time", f"on {name}: uptime; top"
         case Reason.BGP_NOT_RESPONDING:

@@ -68,6 +68,10 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
         yield Concern(Reason.HOST_CHECK_FAILED, check.name, check.severity), check
     if host.connected and abs(clock_ahead(host)) > MAX_CLOCK_SKEW_S:
         yield Concern(Reason.CLOCK_SKEW), None
+    elif host.connected:  # all clocks can be equally wrong
+        ca = next((each for each in status.certificates if each.name == "ca"), None)
+        if ca is not None and 0 < status.facts.time < ca.not_before:
+            yield Concern(Reason.CLOCK_SKEW, ca.name), ca
     for condition in status.conditions:
         if condition.failed:
             yield Concern(Reason.COMPONENT_UNHEALTHY, condition.name), condition

@@ -9,7 +9,7 @@ import datetime
 import ipaddress
 import warnings
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from cryptography import x509
@@ -24,6 +24,9 @@ from kubefort.kubeadm.certificates import Certificate
 CA_LIFETIME = datetime.timedelta(days=3650)
 CERTIFICATE_LIFETIME = datetime.timedelta(days=365)
 BACKDATED = datetime.timedelta(minutes=5)
+CA_BACKDATED = datetime.timedelta(hours=23)
+"""More than any time zone, so that a CA from a host whose hardware clock is in local time survives the correction."""
+EPOCH = datetime.datetime.fromtimestamp(0, datetime.UTC)
 SKEW = datetime.timedelta(seconds=30)
 """The maximum clock skew between hosts. Preflight fails above it."""
 _USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
@@ -31,22 +34,27 @@ _USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsage
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """A CA certificate and its key, both PEM. The key of an external CA is ""."""
+    """A CA certificate and its key, both PEM. The key of an external CA is "".
+
+    With `from_epoch`, the certificates that it issues are valid from 1970, so that no clock finds them "not yet valid".
+    """
 
     certificate: str
     key: str
+    from_epoch: bool = field(default=False, compare=False)
 
     @classmethod
-    def from_key(cls, key: str, common_name: str) -> CertificateAuthority:
+    def from_key(cls, key: str, common_name: str, *, from_epoch: bool = False) -> CertificateAuthority:
         """Return a CA for `key` with a new self-signed certificate that is valid for ten years."""
         private: Any = serialization.load_pem_private_key(key.encode(), None)
         name, public = subject(common_name), private.public_key()
+        now = datetime.datetime.now(datetime.UTC)
         builder = (
-            _builder(name, name, public, CA_LIFETIME, signs=True)
+            _builder(name, name, public, EPOCH if from_epoch else now - CA_BACKDATED, now + CA_LIFETIME, signs=True)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(common_name)]), critical=False)
         )
-        return cls(_signed(builder, private), key)
+        return cls(_signed(builder, private), key, from_epoch)
 
     def sign(
         self,
@@ -57,9 +65,11 @@ class CertificateAuthority:
         dns_names: Iterable[str] = (),
         ip_addresses: Iterable[str] = (),
         lifetime: datetime.timedelta = CERTIFICATE_LIFETIME,
+        at_least_until: float = 0.0,
     ) -> str:
         """Issue a PEM certificate for the public key in the CSR `request`. The rest of the CSR is ignored.
 
+        It expires after `lifetime`, but not before the Unix time `at_least_until`, which does not depend on the clock.
         Raises Refused if this is an external CA.
         """
         if not self.key:
@@ -71,7 +81,10 @@ class CertificateAuthority:
         issuer = x509.load_pem_x509_certificate(self.certificate.encode())
         identifier = _identifier(issuer)
         issuer_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)  # glossary: allow
-        builder = _builder(subject(common_name, organizations), issuer.subject, public, lifetime, signs=False)
+        now = datetime.datetime.now(datetime.UTC)
+        start = EPOCH if self.from_epoch else now - BACKDATED
+        end = max(now + lifetime, EPOCH + datetime.timedelta(seconds=at_least_until))
+        builder = _builder(subject(common_name, organizations), issuer.subject, public, start, end, signs=False)
         builder = builder.add_extension(issuer_id, critical=False)
         for extension in _purposes(usages, dns_names, ip_addresses):
             builder = builder.add_extension(extension, critical=False)
@@ -158,9 +171,8 @@ def _require_strong(key: object) -> None:
 
 
 def _builder(
-    name: x509.Name, issuer: x509.Name, public: Any, lifetime: datetime.timedelta, *, signs: bool
+    name: x509.Name, issuer: x509.Name, public: Any, start: datetime.datetime, end: datetime.datetime, *, signs: bool
 ) -> x509.CertificateBuilder:
-    now = datetime.datetime.now(datetime.timezone.utc)
     usage = x509.KeyUsage(
         digital_signature=True,
         key_encipherment=True,
@@ -178,8 +190,8 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATED)
-        .not_valid_after(now + lifetime)
+        .not_valid_before(start)
+        .not_valid_after(end)
         .add_extension(usage, critical=True)
         .add_extension(x509.BasicConstraints(ca=signs, path_length=None), critical=True)
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from pathlib import Path
 
 from kubefort.system import files, paths
@@ -11,6 +12,12 @@ from kubefort.system import files, paths
 def readmission_hint(host: str) -> str:
     """Return the hint for a host whose client certificate has expired or was revoked."""
     return f"run `kfctl node readmit {host}` on the coordinator host, then run the command that it prints on this host"
+
+
+def unless_clock_is_wrong(hint: str) -> str:
+    """Return the hint for an expired certificate, after the advice to check the clock by which it has expired."""
+    now = time.strftime("%Y-%m-%d %H:%M", time.gmtime(time.time()))
+    return f"this host's clock shows {now} UTC; if that is wrong, correct the clock. Otherwise {hint}"
 
 
 def clear_enrolment(root: Path = Path("/")) -> None:

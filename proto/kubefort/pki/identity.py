@@ -250,7 +250,7 @@ class Identity:
 
     @property
     def lifetime_remaining(self) -> float:
-        """Return the remaining fraction of the certificate's lifetime: 1 when new, negative after it expires."""
+        """Return the remaining fraction of the certificate's validity period, which is negative after it expires."""
         certificate = load_certificate(self.certificate)
         whole = certificate.not_valid_after_utc - certificate.not_valid_before_utc
         return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)) / whole

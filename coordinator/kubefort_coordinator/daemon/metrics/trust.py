@@ -16,7 +16,6 @@ from kubefort.system import files, paths
 
 from kubefort_coordinator.api.authorization import Caller, check_key, require_role
 from kubefort_coordinator.daemon.leadership import LeaderElection
-from kubefort_coordinator.daemon.server_certificate import RENEWED_S
 from kubefort_coordinator.pki.keystore import Pki
 from kubefort_coordinator.state.records import Records
 from kubefort_coordinator.state.store.sqlite import SqliteStore
@@ -31,14 +30,14 @@ class Trust:
     def __init__(self, election: LeaderElection) -> None:
         self._election = election
         self._context: ssl.SSLContext | None = None
-        self._issued_for, self._checked = (0, ""), 0.0
+        self._issued_for, self._checked = "", 0.0
 
     def context(self) -> ssl.SSLContext:
         """Return the TLS settings for a new connection: a current server certificate, and the current fleet CAs."""
         if self._context and not self._election.serving and time.monotonic() - self._checked < RECHECK_S:
             return self._context
         with self._state() as (records, pki):
-            wanted = int(time.time() // RENEWED_S), pki.fleet_bundle
+            wanted = pki.fleet_bundle
             if self._context is None or wanted != self._issued_for:
                 address = self._election.own_address() or records.settings().address
                 self._context, self._issued_for = _issue(pki, address), wanted

@@ -18,6 +18,7 @@ from kubefort.model.operation import RotateArguments
 from kubefort.model.versions import parse
 
 from kubefort_coordinator import rollout
+from kubefort_coordinator.cluster import clocks
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.key_versions import has_reached_step
@@ -101,6 +102,7 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if these keys cannot be rotated now."""
     record = coordinator.records.require_bootstrapped_cluster()
     require_current_keys(coordinator)
+    clocks.require_undisputed(coordinator, "rotate keys")
     if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
         raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
     external = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}

@@ -17,6 +17,7 @@ import msgspec
 from kubefort.model.operation import RotateFleetCAArguments
 from kubefort.pki import fleet_ca
 
+from kubefort_coordinator.cluster import clocks
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
@@ -42,6 +43,7 @@ class CreateCA(Phase):
         records = coordinator.records
         record = records.fleet_ca()
         if not record.step:
+            clocks.require_undisputed(coordinator, "create a fleet CA")
             coordinator.pki.ensure_next_fleet_ca()
             keys = (*(each.key_hashes for each in records.hosts()), *(each.key_hashes for each in records.operators()))
             records.put_fleet_ca(FleetCARecord(record.version, "use", frozenset().union(*keys)))
@@ -164,8 +166,12 @@ class DropOldCA(Phase):
 
 
 def _hosts(coordinator: Coordinator) -> list[HostRecord]:
-    """Return the hosts that can still connect. The others get the new CA when they are readmitted."""
-    return [host for host in coordinator.records.hosts() if host.identity(coordinator.clock()) == "valid"]
+    """Return the hosts that can still connect. The others get the new CA when they are readmitted.
+
+    A certificate counts as expired only if hosts confirm the clock. Otherwise a wrong clock would lock its host out.
+    """
+    now = coordinator.clock() if clocks.compare(coordinator).confirmed else 0.0
+    return [host for host in coordinator.records.hosts() if host.identity(now) == "valid"]
 
 
 def _with_old_keys(coordinator: Coordinator) -> list[str]:

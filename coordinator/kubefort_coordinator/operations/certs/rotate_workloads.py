@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort_coordinator.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
+from kubefort_coordinator.cluster import clocks
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.phases.old_keys import patch_secret
@@ -118,6 +119,8 @@ class AwaitTokens(Phase):
         rotation = coordinator.records.require_cluster().rotation
         if rotation is None or rotation.done != "use":
             return DONE
+        if clocks.compare(coordinator).disputed:
+            return Wait("the coordinator's clock to agree with those of the hosts; run `kfctl doctor`")
         wait_s = rotation.done_at + self.seconds - coordinator.clock()
         return (
             DONE

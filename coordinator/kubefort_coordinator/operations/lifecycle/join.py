@@ -49,7 +49,8 @@ def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
 
 def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether a worker has had its time. It decides itself how long its join takes, and when that resumes."""
-    return coordinator.hosts.is_worker_join(running) and coordinator.clock() - running.state.created > YIELDS_AFTER_S
+    age_s = abs(coordinator.clock() - running.state.created)  # the clock may have been set back
+    return coordinator.hosts.is_worker_join(running) and age_s > YIELDS_AFTER_S
 
 
 OPERATION_TYPE = OperationType(

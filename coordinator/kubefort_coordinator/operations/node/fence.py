@@ -35,7 +35,7 @@ async def _require_off(coordinator: Coordinator, name: str, confirmed_at: float)
     why, reading = await power_guards.not_off(coordinator, host, confirmed_at), last_reading(coordinator, host)
     if why and not confirmed_at and reading and reading.failure in ("unreachable", "timeout", "bad-answer"):
         raise Unavailable(f"the BMC to confirm again that {name} is off ({reading.message})")
-    if confirmed_at and coordinator.clock() - confirmed_at > CONFIRMATION_VALID_S:
+    if confirmed_at and abs(coordinator.clock() - confirmed_at) > CONFIRMATION_VALID_S:
         why = why or f"--confirm-off was given more than {CONFIRMATION_VALID_S / 60:.0f} minutes ago"
     if why:
         raise Refused(

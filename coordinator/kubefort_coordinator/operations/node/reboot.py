@@ -101,7 +101,7 @@ def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
 
 def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether repeating the command means "continue". Later, it must not skip the hosts that rebooted then."""
-    return stopped.state.status != "aborted" and coordinator.clock() - stopped.state.ended < 86400.0
+    return stopped.state.status != "aborted" and abs(coordinator.clock() - stopped.state.ended) < 86400.0
 
 
 def begin(arguments: RebootArguments, coordinator: Coordinator) -> None:

@@ -383,7 +383,7 @@ class OperatorRecord(Document, frozen=True):
 
 
 class TokenRecord(Document, frozen=True):
-    """A join token: its public ID and the hash of its secret. `expires` is in seconds since 1970.
+    """A join token: its public ID and the hash of its secret. `expires` and `created` are in seconds since 1970.
 
     `host` is the only name that may enrol with the token, even if that name is in use; "" admits any unused name.
     """
@@ -397,6 +397,7 @@ class TokenRecord(Document, frozen=True):
     created_by: str = ""  # the name of an operator
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
+    created: float = 0.0
 
 
 class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):

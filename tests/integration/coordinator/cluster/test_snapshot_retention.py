@@ -136,6 +136,20 @@ async def test_a_clock_that_was_set_back_does_not_expire_the_newest_snapshots(co
     assert {*coordinator.records.snapshots()} == {*newest}
 
 
+@pytest.mark.parametrize("wrong_s", [5 * 365 * 86400, -5 * 365 * 86400])
+async def test_a_snapshot_from_a_wrong_year_displaces_and_renames_no_others(
+    coordinator: Coordinator, wrong_s: int
+) -> None:
+    first, right = await snapshots.create(coordinator), coordinator.clock
+    coordinator.clock = lambda: right() + wrong_s
+    await snapshots.create(coordinator)
+    assert first in coordinator.records.snapshots()
+    coordinator.clock = right
+    newest = [await snapshots.create(coordinator) for _ in range(2)]
+    assert {*newest} <= {*coordinator.records.snapshots()}
+    assert newest[-1].name <= retention.next_name(retention.MANUAL, (), right() + 60)
+
+
 async def test_hosts_keep_their_copy_if_the_coordinator_s_is_lost(
     running: Running, coordinator: Coordinator, tmp_path: Path
 ) -> None:

@@ -80,10 +80,9 @@ def test_fetch_ca_raises_unavailable_if_nothing_listens() -> None:
             identity.fetch_ca(address, "sha256:0", 2.0)
 
 
-@pytest.mark.parametrize("years", [-1, 11])
-def test_wrong_clock_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, years: int) -> None:
+def test_wrong_clock_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca = identity.load_certificate(Pki(tmp_path).ensure_fleet_ca().certificate)
-    moment = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=366 * years)
+    moment = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=366 * 11)
     clock = SimpleNamespace(datetime=SimpleNamespace(now=lambda _: moment), timezone=datetime.timezone)
     monkeypatch.setattr(identity, "datetime", clock)
     with pytest.raises(Refused, match=f"clock .*{moment:%Y-%m-%d}"):
