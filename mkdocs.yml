@@ -42,6 +42,7 @@ nav:
       - Expired certificates: recovery/expired-certificates.md
       - Wrong clock: recovery/wrong-clock.md
       - Power outage: recovery/power-outage.md
+      - Missing or replaced disk: recovery/missing-disk.md
       - Stuck or failed operation: recovery/failed-operation.md
       - Compromised host or key: recovery/compromised.md
   - Tasks:

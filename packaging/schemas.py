@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 from kfctl.actions.operators import Grant
 from kfctl.api.credentials import Operator
+from kubefort import disks
 from kubefort.config.loader import ClusterFile
 from kubefort.model import vip, vip_services
 from kubefort.model.access import AuditEntry
@@ -95,6 +96,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,
+    "files/disk-record": disks.Record,
     "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
     "files/agent-edit": edits.Record,

@@ -20,10 +20,10 @@ from kubefort.model.spec import NodeSpec, Stage, minor_of
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.components import Context, bird, component, host_files
+from kubefort_agent.components import Context, bird, component, disks, host_files
 from kubefort_agent.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.components.coordinator import coordinator
-from kubefort_agent.components.etcd import peer_url
+from kubefort_agent.components.etcd import founding, peer_url
 from kubefort_agent.components.hardening import still_used
 from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.network import routes, virtual_ip
@@ -133,6 +133,7 @@ def _prepared(context: Context, versions: Sequence[Context]) -> Iterator[Resourc
     yield from host_files.resources(context)
     yield Firewall(for_host(spec))
     yield from network_managers()
+    yield from disks.guards(spec)
     yield from with_bundled_runtime(context, versions, runtime(context))
     in_use = {each.ref for each in versions[0].spec.artifacts}
     images = (each for version in versions for each in version.spec.artifacts if each.kind == "image")
@@ -196,6 +197,7 @@ def _etcd(context: Context) -> Iterator[Resource]:
     yield from kubelet(context)
     if context.spec.etcd is not None:
         yield from _peer_redirect(context.spec)
+        yield founding(component("etcd", context), context.spec)
         yield from _member(context)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 import sys
 from pathlib import Path
@@ -30,6 +29,10 @@ COMMANDS = {
         "Print this host's redacted logs and facts as lines of JSON.",
         "`kfctl support-bundle` runs this command.",
     ),
+    "wait-for-disks": (
+        "Wait until the disks that a service needs are mounted.",
+        "The service's unit runs this command. The exit code is 75 if a disk is still missing after a minute.",
+    ),
     "version": ("Print the agent version.", ""),
 }
 
@@ -52,6 +55,9 @@ def parser() -> argparse.ArgumentParser:
         if name == "support":
             command.add_argument("--since", type=float, default=0.0, help="Unix time of the oldest log lines.")
             command.add_argument("--tail", type=int, default=5000, help="Largest number of lines of each log.")
+        if name == "wait-for-disks":
+            services = ("agent", "coordinator", "containerd", "docker", "etcd", "kubelet")
+            command.add_argument("service", choices=services, metavar="SERVICE", help="One of %(choices)s.")
     return result
 
 
@@ -61,6 +67,12 @@ def main(arguments: list[str] | None = None) -> int:
     if options.command == "version":
         sys.stdout.write(f"kubefort-agent {__version__}\n")
         return 0
+    if options.command == "wait-for-disks":
+        from kubefort_agent.wait_for_disks import wait
+
+        return wait(options.service, options.root)
+    import asyncio
+
     log.setup(options.log_level)
     try:
         if options.command == "support":

@@ -53,6 +53,7 @@ SECTIONS = {
         "backup": "Save an encrypted backup of the cluster.",
         "restore": "Restore the cluster from a backup on this new host.",
         "etcd": "Maintain, back up and restore etcd.",
+        "accept-data": "Accept that data is lost, and go on without it.",
         "relocate": "Bring back a cluster that was moved to another network.",
         "coordinator": "Restore or replicate the coordinator.",
     },

@@ -27,7 +27,6 @@ _UNIT = f"""\
 Description=containerd container runtime (Kubefort)
 Documentation=https://containerd.io
 After=network.target local-fs.target dbus.service
-RequiresMountsFor=/opt/kubefort /var/lib/containerd
 StartLimitIntervalSec=0
 
 [Service]

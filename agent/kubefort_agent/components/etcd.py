@@ -7,11 +7,17 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT, PEER_PORT, default_flags, health_listener
 from kubefort.kubeadm.names import REQUESTS
 from kubefort.model.cluster import arguments
-from kubefort.model.spec import Node
+from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.versions import etcd_rules
 from kubefort.system.paths import ETCD_DATA, PKI
 
 from kubefort_agent.components.component import Component, Context, HttpCheck, Mount
+from kubefort_agent.resources.etcd_founding import EtcdFounding
+
+_FOUNDING_FLAGS = (
+    *("name", "advertise-client-urls", "initial-advertise-peer-urls"),
+    *("initial-cluster", "initial-cluster-token"),
+)
 
 
 def peer_url(node: Node) -> str:
@@ -54,11 +60,20 @@ def component(context: Context) -> Component:
     )
 
 
+def founding(etcd: Component, spec: NodeSpec) -> EtcdFounding:
+    """Return the resource that creates the member's first data if it founds a cluster.
+
+    A host reaches the stage "node" only after the cluster was founded, so even an agent that has lost its own state
+    does not found it again. A restored member has a token, and gets its data from a snapshot.
+    """
+    is_new = spec.etcd is not None and spec.etcd.initial_cluster_state == "new" and not spec.etcd.token
+    flags = tuple(f"--{flag}={value}" for flag, value in etcd.args if flag in _FOUNDING_FLAGS)
+    return EtcdFounding(etcd.image, flags, founded=not is_new or spec.reaches("node"))
+
+
 def _membership(context: Context) -> dict[str, str]:
     membership = context.spec.etcd
     if membership is None:
         raise InvalidInput(f"the spec of {context.spec.node.name} has no etcd member settings")
     members = ",".join(f"{name}={url}" for name, url in membership.initial_cluster)
-    if membership.initial_cluster_state == "existing":
-        return {"initial-cluster": members, "initial-cluster-state": "existing"}
-    return {"initial-cluster": members}
+    return {"initial-cluster": members, "initial-cluster-state": "existing"}  # also for a founder: see EtcdFounding

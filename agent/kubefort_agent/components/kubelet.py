@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from kubefort.config import kubectl_yaml
+from kubefort.disks import guard
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm import kubelet as settings
 from kubefort.kubeadm.addresses import endpoint, local_api, node_api
@@ -56,6 +57,7 @@ Environment="KUBELET_KUBECONFIG_ARGS=--kubeconfig={kubeconfig}"
 Environment="KUBELET_CONFIG_ARGS=--config={config}"
 EnvironmentFile=-{flags}
 EnvironmentFile=-{defaults}
+{guard}
 ExecStart=/usr/local/bin/kubelet $KUBELET_KUBECONFIG_ARGS $KUBELET_CONFIG_ARGS $KUBELET_KUBEADM_ARGS $KUBELET_EXTRA_ARGS
 Restart=always
 RestartSec=1
@@ -172,6 +174,7 @@ def unit(context: Context) -> str:
     return _UNIT.format(
         kubeconfig=shlex.quote(str(KUBERNETES / "kubelet.conf")),
         config=KUBELET_CONFIG,
+        guard=guard("kubelet"),
         flags=FLAGS_FILE,
         defaults=DEFAULTS.get(context.facts.os_family, "/etc/default/kubelet"),
         accounting=_KEEP_BLKIO if context.facts.cgroup_version == 1 else "",

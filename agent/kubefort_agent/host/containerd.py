@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import json
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -226,6 +227,24 @@ class Containerd:
             await self.remove_container(name)
             raise
         return output.stdout + output.stderr
+
+    @contextlib.asynccontextmanager
+    async def running(
+        self, name: str, ref: str, command: tuple[str, ...], directory: Path, timeout: float
+    ) -> AsyncIterator[asyncio.Future[Output]]:
+        """Run a command in a new container without a network, and kill it when the context ends.
+
+        The container can write to the host's `directory`. Yield the command's result, which may be CommandFailed.
+        """
+        mount = f"--mount=type=bind,src={directory},dst={directory},options=rbind:rw"
+        result = asyncio.ensure_future(self._run("run", mount, full_reference(ref), name, *command, timeout=timeout))
+        try:
+            yield result
+        finally:
+            result.cancel()
+            await asyncio.gather(result, return_exceptions=True)
+            await self._ctr("tasks", "rm", "--force", name, check=False)
+        await self._ctr("containers", "rm", name)  # fails unless the process has ended
 
     async def remove_container(self, name: str) -> None:
         """Kill and remove a container and its snapshot, as far as they exist."""

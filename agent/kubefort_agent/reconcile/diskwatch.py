@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.disks import Disks, etcd_can_found
 from kubefort.model import etcd_copies
 from kubefort.model.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET
@@ -24,6 +25,10 @@ DIRECTORIES = (KUBELET, ETCD_DATA)
 MIN_FREE_BYTES, MIN_FREE_INODES = 0.12, 0.07
 """Fractions of a disk. kubelet removes unused images at 15 % free, so less means that this did not help. It evicts
 pods at 10 % free (nodefs.available) or 5 % free inodes."""
+
+_FOUNDER = Check(
+    "EtcdFounder", "warning", "etcd still has kubeadm's flags, and founds a new cluster if its data is deleted"
+)
 
 
 @dataclass(frozen=True)
@@ -97,6 +102,8 @@ class DiskWatch:
                 )
             ),
         )
+        founder = "etcd" in Disks(self._root).records and etcd_can_found(self._root)
+        self._report.warn("etcd founder", (_FOUNDER,) if founder else ())
         kept = etcdcopies.copies(self._root / ETCD_DATA.relative_to("/"))
         self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
 

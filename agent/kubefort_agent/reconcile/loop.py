@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.reasons import CHANGE_APPLIED, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
+from kubefort.model.reasons import CHANGE_APPLIED, DATA_MISSING, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Pending
 from kubefort.system import log
@@ -38,6 +38,7 @@ from kubefort_agent.reconcile.converge import (
 from kubefort_agent.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.reconcile.health import Health
 from kubefort_agent.reconcile.ledger import Ledger
+from kubefort_agent.reconcile.missing_data import DataGate
 from kubefort_agent.reconcile.probes import Prober
 from kubefort_agent.reconcile.report import Report, is_paused
 from kubefort_agent.reconcile.route_follower import RouteFollower
@@ -80,6 +81,7 @@ class Reconciler:
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy, self._routes_due = True, False
+        self._data = DataGate(host, report)
         self.health = Health(report, Prober(host.root, grace=report.grace), TerminationLogs(host.root))
         self.certificates = CertificateWatch(host, report, lambda: specs.spec)
         self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
@@ -98,7 +100,10 @@ class Reconciler:
         self._wake.set()
 
     async def run(self) -> None:
-        """Run a pass every TICK seconds until cancelled: sooner after an error or drift, at once for a new spec."""
+        """Run a pass every TICK seconds: sooner after an error or drift, at once for a new spec.
+
+        Return if the disk with the agent's own state goes away, so that the agent waits in its unit and writes nothing.
+        """
         pauses, seen = backoff(0.5, RETRY), self._specs.spec
         self._drift.listen()
         try:
@@ -106,6 +111,8 @@ class Reconciler:
                 before, seen = seen, self._specs.spec
                 self._wake.clear()
                 ok = await self.cycle()
+                if self._data.lacks_own_state:
+                    return
                 if ok or seen is not before:
                     pauses = backoff(0.5, RETRY)
                 with contextlib.suppress(TimeoutError):
@@ -152,8 +159,10 @@ class Reconciler:
         self._busy = not idle
 
     async def _pass(self, spec: NodeSpec) -> Outcome:
+        missing = await self._data.check(spec)
+        waiting = Outcome(error=Pending("", DATA_MISSING, "; ".join(each.summary for each in missing)))
         if is_paused(spec):
-            return await observe(self._host, await self._resources(spec), self._ledger)
+            return waiting if missing else await observe(self._host, await self._resources(spec), self._ledger)
         if spec.stage == "absent":
             return await self._reset(spec)
         if spec.stage == "enrolled":
@@ -161,6 +170,10 @@ class Reconciler:
         self._checked = None
         network = Context(spec.running, HostFacts())
         vip = {each.key: each for each in virtual_ip(network)}
+        if missing:
+            if not self._data.lacks_own_state:
+                await self._keep_network((*routes(network), *vip.values()), vip, repair=self._specs.was_reached(spec))
+            return waiting
         try:
             resources = await self._resources(spec)
             self._drift.begin(resources)
@@ -168,6 +181,7 @@ class Reconciler:
         except Exception:
             await self._keep_network((*routes(network), *vip.values()), vip, repair=self._specs.was_reached(spec))
             raise
+        await self._data.remember(spec)  # after `own`, which would take a marker for a file of the owner
         wanted = {CLUSTER, *(resource.key for resource in resources)}
         replaced = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | replaced, late=False)
@@ -178,6 +192,8 @@ class Reconciler:
             outcome = await converge(
                 self._host, current, self._ledger, progress, is_due=self._is_due, repair=repair, vip=vip
             )
+        if outcome.applied:
+            await self._data.remember(spec)
         if outcome.in_sync:
             self._specs.mark_reached(spec)
         if outcome.in_sync and not follower.acted:  # otherwise this would remove what the newer spec needs
@@ -262,6 +278,7 @@ class Reconciler:
         self._synced.clear()
         self._checked = None
         self._specs.forget_reached()
+        self._data.release(self._ledger)
         if len(self._ledger) == 0:
             return Outcome()
         await cleanup.stop(self._host)

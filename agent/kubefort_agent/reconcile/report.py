@@ -15,6 +15,7 @@ import msgspec
 from kubefort import __version__
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import explain
+from kubefort.model.disks import MissingData
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import (
     MAX_LINES,
@@ -70,6 +71,7 @@ class Report:
         self._bgp: BgpStatus | None = None
         self._certificates: tuple[CertificateState, ...] = ()
         self._runtime: RuntimeStatus | None = None
+        self._missing_data: tuple[MissingData, ...] = ()
         self._warnings: dict[str, tuple[Check, ...]] = {}
         self._reported_error: Pending | None = None
         self._crashes: dict[str, tuple[str, float]] = {}
@@ -107,7 +109,7 @@ class Report:
         self._spec, self._outcome, self._checks = spec, outcome, checks
         if self._summary() != old:
             self.changed.set()
-        if outcome.error and outcome.error != self._reported_error:
+        if outcome.error and outcome.error != self._reported_error and outcome.error.reason != reasons.DATA_MISSING:
             self.event("Failed", outcome.error.message[:2000], kind="Warning")
         self._reported_error = outcome.error
 
@@ -183,6 +185,12 @@ class Report:
             self._runtime = runtime
             self.changed.set()
 
+    def missing_data(self, missing: tuple[MissingData, ...]) -> None:
+        """Record the directories whose disks are missing."""
+        if missing != self._missing_data:
+            self._missing_data = missing
+            self.changed.set()
+
     def warn(self, topic: str, warnings: tuple[Check, ...]) -> None:
         """Replace the warnings on one topic. The status is sent at once only if the set of warning names changes."""
         if {each.name for each in warnings} != {each.name for each in self._warnings.get(topic, ())}:
@@ -206,6 +214,10 @@ class Report:
         _log.info(reason, message=message, diff=list(diff[:10]))
         self.events.append(Event(time.time(), self.host_name, reason, message, kind, diff[:MAX_LINES]))
         self.changed.set()
+
+    @property
+    def waits_for_disk(self) -> bool:
+        return self._outcome.error is not None and self._outcome.error.reason == reasons.DATA_MISSING
 
     @property
     def converged(self) -> bool:
@@ -244,6 +256,7 @@ class Report:
             checks=self._health,
             busy=self.grace.is_busy(),
             bgp=self._bgp,
+            missing_data=self._missing_data,
         )
 
     def summary(self) -> str:

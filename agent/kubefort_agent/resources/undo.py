@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Union
 
 from kubefort.config import kubectl
+from kubefort.disks import Disks
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.firewall import firewalls, rules
 from kubefort.model import vip_services
@@ -168,12 +169,18 @@ class RemoveCoordinator(Step, frozen=True):
         if not host.path(DATABASE).exists():
             await host.systemd.stop(self.unit)
         if not host.path(DATABASE).exists():
+            Disks(host.root).forget("coordinator")
             for entry in host.path(COORDINATOR).glob("*"):
                 if not entry.name.startswith("retired-"):
                     with contextlib.suppress(OSError):
                         shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
             with contextlib.suppress(OSError):
                 host.path(COORDINATOR).rmdir()
+
+
+class ReloadSystemd(Step, frozen=True):
+    async def run(self, host: Host) -> None:
+        await host.systemd.reload()
 
 
 class ReloadLogind(Step, frozen=True):
@@ -382,6 +389,7 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RemoveContainerdData,
     RemoveCniPlugin,
     RemoveCoordinator,
+    ReloadSystemd,
     ReloadLogind,
     UnmaskUnit,
     RemoveImage,

@@ -13,9 +13,9 @@ from kubefort.system import files
 from kubefort_agent.host import Host, staticpods
 from kubefort_agent.host.systemd import UNITS, change_token, watched_paths
 from kubefort_agent.resources.base import Resource
-from kubefort_agent.resources.file import before, difference
+from kubefort_agent.resources.file import File, before, difference
 from kubefort_agent.resources.starts import digest_of, record_start, started_with
-from kubefort_agent.resources.undo import RemoveUnit, RestoreUnit, Undo
+from kubefort_agent.resources.undo import ReloadSystemd, RemoveUnit, RestoreUnit, Undo
 
 
 @dataclass(frozen=True)
@@ -129,3 +129,15 @@ class KubeletUnit(Unit):
     async def apply(self, host: Host) -> None:
         await staticpods.wait_until_started(host)
         await super().apply(host)
+
+
+@dataclass(frozen=True)
+class DropIn(File):
+    """A drop-in that matters only when its unit starts, so the unit is not restarted for it."""
+
+    async def apply(self, host: Host) -> None:
+        await super().apply(host)
+        await host.systemd.reload()
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (*await super().undo(host), ReloadSystemd())

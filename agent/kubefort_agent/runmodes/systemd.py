@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kubefort.disks import guard
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.log import LogQuery
@@ -107,6 +108,7 @@ def unit(component: Component, context: Context) -> str:
         "StartLimitIntervalSec=0",
         "",
         "[Service]",
+        *([guard(component.name)] if component.data else []),
         f"ExecStart={command}",
         *(f"Environment={quoted(f'{variable}={value}', dollar='$')}" for variable, value in component.environment),
         *(line for mount in component.mounts for line in _mount(mount)),

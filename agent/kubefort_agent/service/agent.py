@@ -114,6 +114,10 @@ class Agent:
             enrolment_state.clear_enrolment(self._root)
             self._stop.set()
 
+    def _spec_to_heal(self) -> NodeSpec | None:
+        """Return the spec, or None while the host waits for a disk: what is in its place is not damaged state."""
+        return None if self._report.waits_for_disk else self._specs.spec
+
     def _require_spec(self) -> NodeSpec:
         if self._specs.spec is None:
             raise Unavailable(f"{self.name} has not received its spec yet", "try again in a moment")
@@ -159,10 +163,10 @@ class Agent:
                 EtcdWatch(self._report, lambda: self._specs.spec).run(),
                 DiskWatch(self._report, self._root).run(),
                 RuntimeWatch(self._report, lambda: self._specs.spec, self._root).run(),
-                KubeletWatch(lambda: self._specs.spec, self._host).run(),
-                LeftoverWatch(lambda: self._specs.spec, self._host).run(),
-                DamageWatch(self._report, lambda: self._specs.spec, self._host).run(),
-                TokenWatch(self._host, self._report, lambda: self._specs.spec).run(),
+                KubeletWatch(self._spec_to_heal, self._host).run(),
+                LeftoverWatch(self._spec_to_heal, self._host).run(),
+                DamageWatch(self._report, self._spec_to_heal, self._host).run(),
+                TokenWatch(self._host, self._report, self._spec_to_heal).run(),
                 self._health.run(),
                 watch_reboot_required(self._report),
                 watch_neighbor_limit(self._report, self._host),

@@ -60,6 +60,7 @@ class AdoptOptions:
 async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Read the cluster, set up a coordinator here, and follow the operation."""
     this_host.require_root("adopt")
+    this_host.require_data()
     bundles.require_for_this_host(options.bundles)
     found, host = await _read_cluster(), this_host.hostname()
     text = kubectl_yaml.dump(cluster_file(found), sort_keys=False)

@@ -23,6 +23,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
         print_result(output, text, "dry-run", address=address, file=str(file))
         return
     this_host.require_root("coordinator restore")
+    this_host.require_data("state", "coordinator")
     secret = backup.secret_to_decrypt(identity)
     failure = "cannot restore the coordinator"
     await coordinator_setup.call(failure, "restore", str(file.absolute()), "--address", address, stdin=f"{secret}\n")

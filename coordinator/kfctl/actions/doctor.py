@@ -24,6 +24,7 @@ from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
 from kfctl.actions.leaderless import is_replica
+from kfctl.actions.missing_data import local_missing_data, with_local_missing_data
 from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
@@ -43,12 +44,15 @@ async def examine(
         async with connect(config, redact=redact) as client:
             asked = time.time()
             overview = await client.checked_overview(query, thorough=True)
-            found = [*findings(overview, advice=True), *_own_clock(overview, asked, time.time())]
+            found = [
+                *with_local_missing_data(findings(overview, advice=True)),
+                *_own_clock(overview, asked, time.time()),
+            ]
             if not await client.bundles():
                 found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
         found = [Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, await _why_not_leading(), error.hint)]
-        found += (*await _components(), *await _own_address())
+        found += (*(local_missing_data() or await _components()), *await _own_address())
     else:
         require_found(overview)
         if overview.health and overview.health.max_age and not quiet:
@@ -60,7 +64,7 @@ async def examine(
 
 async def examine_host(config: Path, *, components: bool = False) -> tuple[Problem, ...]:
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
-    found = await _components() if components else []
+    found = (local_missing_data() or await _components()) if components else []
     spec = stored_spec()
     damage = damaged_files.problems(spec, spec.node.name if spec else "HOST")
     return (*damage, *found, *await _services(), *_host_certificate(), *_operator_certificate(config))

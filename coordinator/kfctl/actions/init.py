@@ -55,6 +55,7 @@ NO_WORKLOAD_HOST = (
 async def init(options: InitOptions, timeout: float, output: Output) -> None:
     """Set up the coordinator, add the bundles, start the bootstrap, enrol this host, and follow the operation."""
     this_host.require_root("init")
+    this_host.require_data()
     report = reporter(output)
     try:
         with this_host.exclusive_lock("init", "wait for it to finish, or run `kfctl operation watch`"):

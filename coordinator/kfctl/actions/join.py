@@ -81,6 +81,7 @@ async def _own_address(options: JoinOptions) -> str:
 async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     """Enrol this host, start the agent, and follow the host's operation until it finishes."""
     this_host.require_root("join")
+    this_host.require_data("config", "state")
     name = this_host.hostname()
     report = reporter(output)
 

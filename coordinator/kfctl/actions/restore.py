@@ -62,6 +62,7 @@ def restore(
 ) -> None:
     """Check, ask and restore, or continue an earlier run. Call this outside the event loop, as for a download."""
     this_host.require_root("restore")
+    this_host.require_data()
     with (
         contextlib.closing(reporter(output)) as report,
         this_host.exclusive_lock("restore", "wait for it to finish, or run `kfctl operation watch`"),

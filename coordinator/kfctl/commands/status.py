@@ -35,16 +35,23 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
       kfctl status --status=NotReady --limit=0
     """
     from kubefort.diagnosis.cluster import findings, healthy
+    from kubefort.errors import KubefortError, Unavailable
 
+    from kfctl.actions.missing_data import local_missing_data, with_local_missing_data
     from kfctl.api.client import call
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
     from kfctl.output.status import page
 
     query = query_of(**selectors, limit=limit or None)
-    overview = call(config_of(context), lambda client: client.checked_overview(query))
+    try:
+        overview = call(config_of(context), lambda client: client.checked_overview(query))
+    except KubefortError as error:
+        if missing := "; ".join(each.message for each in local_missing_data()):
+            raise Unavailable(f"{error.message}; on this host, {missing}", "run `kfctl doctor`") from error
+        raise
     require_found(overview)
-    found = findings(overview)
+    found = with_local_missing_data(findings(overview))
     if output == "json":
         echo_json({"healthy": healthy(found), "findings": found, "overview": overview})
     else:

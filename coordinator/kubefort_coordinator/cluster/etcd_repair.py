@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import takewhile
 
+from kubefort.model import reasons
 from kubefort.model.crash_signatures import CrashSignature, explain
 from kubefort.model.etcd_copies import LIMIT_REACHED
 from kubefort.model.etcd_operation import DefragmentEtcdArguments, RebuildEtcdArguments
@@ -27,9 +28,15 @@ STOP_PHASE = "stop-control-planes"
 
 def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
     """Return why the data of a host's member is unusable, according to its termination log; None if it is usable."""
-    condition = _condition(coordinator, host)
+    condition = None if waits_for_disk(coordinator, host) else _condition(coordinator, host)
     cause = explain("etcd", condition.log) if condition is not None and condition.failed else None
     return cause if cause is not None and cause.unusable else None
+
+
+def waits_for_disk(coordinator: Coordinator, host: str) -> bool:
+    """Return whether a host last reported a missing disk. Its member's data may be intact, whatever etcd has logged."""
+    status = coordinator.sessions.session(host).status
+    return status is not None and bool(status.pending_with(reasons.DATA_MISSING))
 
 
 def may_be_alive(coordinator: Coordinator, host: str) -> bool:
@@ -96,7 +103,7 @@ def _may_try(coordinator: Coordinator, host: str) -> bool:
     session = coordinator.sessions.session(host)
     if session.status is not None and any(each.name == LIMIT_REACHED for each in session.status.warnings):
         return False
-    connected = session.connections > 0
+    connected = session.connections > 0 and not waits_for_disk(coordinator, host)
     return connected and not coordinator.hosts.is_paused(host) and _retry_due(coordinator, "rebuild-etcd", host)
 
 

@@ -263,6 +263,7 @@ def render(
         smoke_test=host.smoke_test,
         snapshots=host.snapshots,
         restore_check=host.restore_check,
+        accepted_data=host.accepted_data,
         term=record.term,
         adopted=host.adopted,
         store_epoch=record.store_epoch,

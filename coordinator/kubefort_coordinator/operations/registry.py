@@ -14,7 +14,7 @@ from kubefort_coordinator.operations.certs import import_signed, renew, rotate, 
 from kubefort_coordinator.operations.etcd import accept_data, defragment, rebuild, restore, snapshot
 from kubefort_coordinator.operations.ha import confirm_restore, force_sync, store
 from kubefort_coordinator.operations.lifecycle import adopt, bootstrap, join, reset
-from kubefort_coordinator.operations.node import drain, fence, labels, power, power_settings, reboot
+from kubefort_coordinator.operations.node import accept_disks, drain, fence, labels, power, power_settings, reboot
 from kubefort_coordinator.operations.reconfigure import addons, convert, load_balancer, restart, settings
 from kubefort_coordinator.operations.upgrade import cluster, component, multi_minor, self_upgrade
 from kubefort_coordinator.operations.vip import move, rotate_key, service_pool
@@ -53,6 +53,7 @@ GROUPS: Mapping[str, tuple[OperationType, ...]] = {
         # These run concurrently, because any other operation may be waiting for them.
         import_signed.OPERATION_TYPE,
         force_sync.OPERATION_TYPE,
+        accept_disks.OPERATION_TYPE,
         confirm_restore.OPERATION_TYPE,
         accept_data.OPERATION_TYPE,
     ),

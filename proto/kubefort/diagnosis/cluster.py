@@ -105,6 +105,9 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
         for host in overview.control_planes
     }
     ended = {name: explain("etcd", each.log) for name, each in reports.items() if each and each.failed and each.log}
+    for host in overview.control_planes:  # data that is only missing is not lost, whatever etcd has logged
+        if host.status and host.status.missing_data and (report := reports[host.name]) and report.failed:
+            ended[host.name] = None
     running, needed = len(reports) - len(ended), len(reports) // 2 + 1
     if not ended or running >= needed:
         unreachable = [host.name for host in overview.control_planes if host.unreachable]

@@ -12,6 +12,7 @@ from kubefort.model import concerns, etcd_copies, fleet, reasons
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
+from kubefort.model.disks import MissingData
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostGroup, HostOverview, Overview
 from kubefort.model.status import BgpSession, CertificateState, Check, Condition, Facts
@@ -54,6 +55,7 @@ _FIXES = {
     reasons.DOCKER_IMAGE_DAMAGED: (
         "on {host}: docker rm -f CONTAINER, or docker rmi IMAGE    # what the finding names; the agent does the rest"
     ),
+    "EtcdFounder": "kfctl restart etcd",
     "UnusedContainerd": "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
     **{
         f"NeighborTableIPv{family}": (
@@ -103,6 +105,16 @@ def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, con
     return Problem(Reason.COMPONENT_UNHEALTHY, what, why, command, (host,), subject=component)
 
 
+def missing_data(host: str, missing: MissingData) -> Problem:
+    """Return the finding for a directory whose disk is missing."""
+    why = "the services that use the directory wait, and continue by themselves when the data is back"
+    command = (
+        f"on {host}: lsblk --fs; systemctl --failed; mount --all    # bring the disk back\n"
+        f"kfctl accept-data {host}    # only if the data is lost{missing.blocker and f': {missing.blocker}'}"
+    )
+    return Problem(Reason.DATA_MISSING, missing.summary, why, command, (host,), subject=missing.directory)
+
+
 def groups(overview: Overview) -> tuple[HostGroup, ...]:
     """Return the coordinator's groups of hosts. Without any, derive them from the hosts that the overview has."""
     rows = (fleet.row_of(host, overview.time, overview.version) for host in overview.known_hosts)
@@ -145,6 +157,8 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
     name, now = host.name, overview.time
     if isinstance(evidence, Condition):
         return unhealthy(name, evidence, host.run_modes.get(evidence.name, ""), now, connected=host.connected)
+    if isinstance(evidence, MissingData):
+        return missing_data(name, evidence)
     if isinstance(evidence, Check):
         words = _check(concern.reason, evidence, name)
     elif isinstance(evidence, BgpSession):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from kubefort.model import bgp, reasons
+from kubefort.model.disks import MissingData
 from kubefort.model.health import Reason
 from kubefort.model.overview import Absence, HostGroup, HostOverview
 from kubefort.model.status import BgpSession, CertificateState, Check, Condition, NodeStatus
@@ -28,7 +29,7 @@ class Concern(NamedTuple):
     severity: Literal["error", "warning"] = "error"
 
 
-Evidence = BgpSession | Check | Condition | CertificateState | None
+Evidence = BgpSession | Check | Condition | CertificateState | MissingData | None
 DISCONNECTED = Concern(Reason.AGENT_DISCONNECTED)
 _ABSENT: dict[Absence, Concern] = {
     "HeldOff": Concern(Reason.HOST_HELD_OFF),
@@ -60,6 +61,10 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
         if host.connected:
             yield Concern(Reason.NO_STATUS), None
         return
+    for missing in status.missing_data:
+        yield Concern(Reason.DATA_MISSING, missing.directory), missing
+    if status.missing_data and status.pending_with(reasons.DATA_MISSING):
+        return  # the components wait, and the fixes for their symptoms would mislead
     for check in status.preflight or ():
         yield Concern(Reason.PREFLIGHT_FAILED, check.name, check.severity), check
     if host.connected and status.facts.addresses and host.address not in status.facts.addresses:

@@ -59,6 +59,14 @@ SIGNATURES: tuple[CrashSignature, ...] = (
     ),
     CrashSignature(
         ETCD,
+        r"cannot fetch cluster info from peer urls|error validating peerURLs",
+        "the member has no data, and cannot get it from the members that it knows",
+        REBUILD,
+        "server/etcdserver/bootstrap.go",
+        unusable=True,
+    ),
+    CrashSignature(
+        ETCD,
         r"(discovery failed|etcdmain: |open wal error|failed to (open|read) WAL).*(crc mismatch|proto: )",
         "the write-ahead log is corrupt",
         REBUILD,

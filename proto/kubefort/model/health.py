@@ -105,6 +105,7 @@ class Reason(enum.StrEnum):
     NO_STATUS = "NoStatus"
     PREFLIGHT_FAILED = "PreflightFailed"
     HOST_CHECK_FAILED = "HostCheckFailed"
+    DATA_MISSING = "DataMissing"
     ADDRESS_LOST = "AddressLost"
     CLOCK_SKEW = "ClockSkew"
     COMPONENT_UNHEALTHY = "ComponentUnhealthy"

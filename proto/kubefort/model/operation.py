@@ -235,6 +235,12 @@ class ConfirmRestoreArguments(Document, frozen=True):
     """Confirm the state of a coordinator that was restored from a backup, so that it may act automatically again."""
 
 
+class AcceptDataArguments(Document, frozen=True):
+    """Let a host go on with the disks that it has now, although data is missing from them."""
+
+    host: str
+
+
 class ForceSyncArguments(Document, frozen=True):
     """Force a diverged host to match the restored coordinator state, discarding changes made since the backup."""
 

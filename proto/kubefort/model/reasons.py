@@ -18,6 +18,9 @@ UNWANTED = "Unwanted"
 RECONCILE_FAILED = "ReconcileFailed"
 """The agent could not inspect, apply or remove the resource, and will retry."""
 
+DATA_MISSING = "DataMissing"
+"""The agent changes nothing but routes and the virtual IP, because a disk is missing. See NodeStatus.missing_data."""
+
 POD_WILL_RESTART = "PodWillRestart"
 """A static pod that kubeadm created differs from the spec, so adopting the host restarts the pod."""
 

@@ -97,6 +97,7 @@ class EtcdMembership(Document, frozen=True):
 
     Attributes:
         initial_cluster: (name, peer URL) pairs, starting with the cluster's first host.
+        initial_cluster_state: "new" lets the agent create the member's first data, once. etcd always gets "existing".
         token: Distinguishes this membership's data from that of an earlier one on the host; "" if there was none.
         restore: The source of the member's data. Set only until the member has been restored.
         first_url: The peer URL from which the member's ID was derived, if its host has another address now.
@@ -208,6 +209,7 @@ class NodeSpec(Document, frozen=True):
             the old one. One VRRP group holds all their addresses, and accepts all their VRIDs.
         vip_leaving: With `vip.mode: bgp`, this host must withdraw the virtual IP, because its API server will stop.
         tunnel: How a host that announces its pod range still uses the tunnel, while other hosts may not announce.
+        accepted_data: The tokens of the losses in NodeStatus.missing_data that an operator has accepted.
     """
 
     generation: int
@@ -247,6 +249,7 @@ class NodeSpec(Document, frozen=True):
     other_vips: tuple[VirtualIP, ...] = ()
     vip_leaving: bool = False
     tunnel: TunnelUse = ""
+    accepted_data: tuple[str, ...] = ()
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""

@@ -7,6 +7,7 @@ import ipaddress
 from typing import Annotated, Literal
 
 from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address, is_network
+from kubefort.model.disks import MissingData
 from kubefort.model.document import Document
 from kubefort.model.service_addresses import MAX_POOL
 from kubefort.model.text import printable_lines
@@ -269,6 +270,7 @@ class NodeStatus(AgentReport, frozen=True):
         checks: What failed in the agent's last health check, or None before the first. It does not affect `healthy`.
         busy: The host is overloaded, which may explain a timeout.
         bgp: None if the host has no BGP peer. It does not affect `healthy`.
+        missing_data: The directories whose disks the host waits for.
     """
 
     observed_generation: int
@@ -293,6 +295,7 @@ class NodeStatus(AgentReport, frozen=True):
     vip_unknown: bool = False
     busy: bool = False
     bgp: BgpStatus | None = None
+    missing_data: Annotated[tuple[MissingData, ...], Limit(items=16)] = ()
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

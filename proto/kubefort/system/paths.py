@@ -12,6 +12,8 @@ AGENT_CONFIG = CONFIG / "agent.yaml"
 AGENT_CONFIG_DEFAULT = Path("/usr/share/kubefort/agent.yaml")
 OPERATOR_CONFIG = CONFIG / "kfctl.json"
 COORDINATORS = CONFIG / "coordinators.json"
+DISK_RECORDS = Path("/etc/kubefort-disks")
+"""See kubefort.disks. It is outside of every directory that it describes, including CONFIG."""
 
 IDENTITY = STATE / "identity"
 COORDINATOR = STATE / "coordinator"

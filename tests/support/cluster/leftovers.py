@@ -27,6 +27,7 @@ COMMANDS = {
 IGNORED = re.compile(
     r" ?(/var/lib/(containerd|systemd|dpkg|apt|private|logrotate|NetworkManager|kubefort/coordinator|kubefort d)\b"
     r"|/etc/(kubefort/kfctl\.json|ld\.so\.cache|machine-id|resolv\.conf|\.updated|\.pwd\.lock)"
+    r"|/etc/kubefort-disks( d|/coordinator)"
     r"|/run/credentials/systemd-"  # mounted while one of systemd's own services runs, such as a timer's
     r"|/etc/systemd/system/multi-user\.target\.wants/kubefort-)"
 )

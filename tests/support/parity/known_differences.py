@@ -47,6 +47,7 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("kube-controller-manager", "/container/args/allocate-node-cidrs"): (
         "with routed pods the coordinator gives each node its pod CIDR, and the agents route them"
     ),
+    ("etcd", "/container/args/initial-cluster-state"): "a member whose data is missing must not found a new cluster",
     ("kubelet flags", "/node-ip"): "uses the address that the host joined with, not the one its name resolves to",
     ("kubelet flags", "/register-with-taints"): "no pod is scheduled on a control-plane host before it is tainted",
     ("kubelet", "/resolvConf"): "a copy of the host's file without the name servers that pods cannot reach",

@@ -85,7 +85,8 @@ def test_only_the_control_plane_stops_during_an_etcd_restore() -> None:
     running, still = make_spec(cluster), make_spec(cluster, etcd=None)
     gone = set(keys(running)) - set(keys(still))
     assert {key for key in gone if key.startswith(("static-pod", "stop-barrier"))} == gone - {
-        "kubeconfig super-admin.conf"
+        "etcd-founding",
+        "kubeconfig super-admin.conf",
     }
     assert [probe.component for probe in probes(still)] == ["kubelet"]
     assert keys(make_spec(cluster, etcd=EXISTING)) == keys(running)  # the first host is it with another member, too

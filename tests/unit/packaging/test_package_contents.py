@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 import yaml
+from kubefort import disks
+from kubefort.system import paths
 from kubefort_agent.service.config import AgentConfig, load
 from packaging.requirements import Requirement
 
@@ -71,9 +73,16 @@ def test_agent_has_no_network_dependency_or_mount_namespace() -> None:
     agent = unit("kubefort-agent")
     for each in (agent, unit("kubefort-vip")):
         assert "network-online.target" not in f"{each['Unit']['After']} {each['Unit'].get('Wants')}".split()
-    assert agent["Unit"]["ConditionPathExists"] == "/var/lib/kubefort/identity/tls.crt"
     private = {key for key in agent["Service"] if key.startswith(("Private", "Protect", "ReadOnly", "ReadWrite"))}
     assert private == set()
+
+
+@pytest.mark.parametrize("name", ["agent", "coordinator"])
+def test_services_wait_for_their_disks_and_create_nothing_on_them(name: str) -> None:
+    text = (PACKAGING / f"systemd/kubefort-{name}.service").read_text()
+    assert f"wait-for-disks {name}; [ $$? != {disks.WAITING} ] || exit 255" in text
+    assert f"ConditionPathExists=|{paths.DISK_RECORDS}/" in text
+    assert not re.search("^(StateDirectory|ConfigurationDirectory|RequiresMountsFor)=", text, re.MULTILINE)
 
 
 def test_coordinator_can_write_only_its_state_directory() -> None:

@@ -6,7 +6,9 @@ from kfctl.dashboard import rows
 from kfctl.output.status import page
 from kubefort.diagnosis.cluster import findings
 from kubefort.diagnosis.hosts import unhealthy
+from kubefort.model import reasons
 from kubefort.model.cluster import Cluster, EtcdSnapshots
+from kubefort.model.disks import MissingData
 from kubefort.model.fleet import queried
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
@@ -59,6 +61,19 @@ def test_a_missing_holder_is_no_error_without_vip_or_during_operation() -> None:
 def test_an_even_number_of_control_planes_is_a_warning() -> None:
     seen = overview(host("cp1"), host("cp2"), vip=False)
     assert summaries(seen) == ["warning : the cluster has 2 control-plane hosts"]
+
+
+def test_missing_disk_is_named_and_nothing_suggests_a_restore() -> None:
+    waiting = host(
+        "cp1",
+        missing_data=(MissingData("/var/lib/etcd", "/data", "Unmounted"),),
+        pending=(Pending("", reasons.DATA_MISSING, ""),),
+        conditions=(Condition("etcd", False, log=("cannot fetch cluster info from peer urls",)),),
+    )
+    seen = overview(waiting, vip=False)
+    assert [each.reason for each in findings(seen)] == ["DataMissing", "EtcdQuorumLost"]
+    assert not [each for each in findings(seen) if "restore" in each.command or "rebuild" in each.command]
+    assert "/data is not mounted" in page(seen)
 
 
 def test_failed_preflight_check_includes_its_fix() -> None:

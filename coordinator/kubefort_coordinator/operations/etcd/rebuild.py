@@ -93,6 +93,11 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
             "run `kfctl nodes` to list the hosts",
         )
     coordinator.hosts.require_unpaused(host.name)
+    if etcd_repair.waits_for_disk(coordinator, host.name):
+        raise Refused(
+            f"cannot rebuild the etcd member on {host.name}: the host waits for a disk",
+            f"run `kfctl doctor` to see which; if its data is lost, run `kfctl accept-data {host.name}`",
+        )
     others = etcd_repair.reported(coordinator)
     own = others.pop(host.name, None)
     if not others:

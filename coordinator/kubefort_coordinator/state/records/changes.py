@@ -85,6 +85,7 @@ class HostChanges(TypedDict, total=False):
     labels: dict[str, str]
     taints: tuple[Taint, ...]
     untainted: bool
+    accepted_data: tuple[str, ...]
     etcd: EtcdMembership | None
     ignored_checks: tuple[str, ...]
     enrolled: float

@@ -303,7 +303,7 @@ class HostRecord(Document, frozen=True):
         kubelet: The host's own kubelet settings.
         balancer: The load balancer on this host while the cluster switches kinds; "" follows the cluster.
         version: The host's Kubernetes version; "" follows the cluster.
-        restarts, paused_until, renew_before, containerd, adopted, smoke_test: See NodeSpec.
+        restarts, paused_until, renew_before, containerd, adopted, smoke_test, accepted_data: See NodeSpec.
         certificate_not_after: When its newest client certificate expires, in seconds since 1970; 0 if unknown.
         key_step: The host's step in the current key rotation.
         observed_generation: The newest spec generation that the host has reported, and therefore has on disk.
@@ -361,6 +361,7 @@ class HostRecord(Document, frozen=True):
     replaced_keys: tuple[str, ...] = ()
     contested: str = ""
     untainted: bool = False
+    accepted_data: tuple[str, ...] = ()
     previous_addresses: tuple[str, ...] = ()
     left_behind: bool = False
     power: PowerRecord = PowerRecord()

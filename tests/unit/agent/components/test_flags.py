@@ -77,7 +77,7 @@ def test_etcd_flags_by_version(version: str, expected: dict[str, str]) -> None:
 def test_first_etcd_member_bootstraps_a_cluster() -> None:
     made = flags("etcd", make_context())
     assert made["initial-cluster"] == "cp1=https://10.30.0.11:2380"
-    assert "initial-cluster-state" not in made
+    assert made["initial-cluster-state"] == "existing"
 
 
 def test_later_etcd_member_joins_the_existing_cluster() -> None:

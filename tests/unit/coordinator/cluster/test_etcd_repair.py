@@ -10,15 +10,19 @@ from typing import Any
 import msgspec
 import pytest
 from kubefort.errors import Refused, Unavailable
+from kubefort.model import reasons
+from kubefort.model.disks import MissingData
 from kubefort.model.etcd_operation import RebuildEtcdArguments
-from kubefort.model.operation import VipMoveArguments
+from kubefort.model.operation import AcceptDataArguments, VipMoveArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
-from kubefort.model.status import Check, Condition
+from kubefort.model.status import Check, Condition, Pending
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.cluster import etcd_repair
 from kubefort_coordinator.cluster.health import host_health
-from kubefort_coordinator.engine.phase import Wait
+from kubefort_coordinator.engine.phase import DONE, Wait
+from kubefort_coordinator.operations.etcd import rebuild
 from kubefort_coordinator.operations.etcd.rebuild import RetireEtcdMember
+from kubefort_coordinator.operations.node import accept_disks
 from kubefort_coordinator.operations.upgrade.self_upgrade import InstallPackages
 
 from tests.support.coordinator.fakes import FakeKubernetes
@@ -35,6 +39,7 @@ class Cluster(Fleet):
         self.hanging: set[str] = set()
         self.slow: set[str] = set()
         self.warnings: tuple[Check, ...] = ()
+        self.missing: dict[str, MissingData] = {}
         super().__init__(directory)
         for name in HOSTS:
             url = f"https://{self.coordinator.records.require_host(name).address}:2380"
@@ -47,6 +52,10 @@ class Cluster(Fleet):
         log = (self.ended[name],) if name in self.ended else ()
         etcd = Condition("etcd", not log and name not in self.hanging | self.slow, log=log, unknown=name in self.slow)
         conditions = (etcd,) if self.coordinator.publisher.spec(name).etcd is not None else ()
+        missing = self.missing.get(name)
+        if missing and missing.token not in self.coordinator.publisher.spec(name).accepted_data:
+            pending = (Pending("", reasons.DATA_MISSING, missing.summary),)
+            status = msgspec.structs.replace(status, missing_data=(missing,), pending=pending, converged=False)
         self.coordinator.sessions.status(
             name, msgspec.structs.replace(status, conditions=conditions, warnings=self.warnings)
         )
@@ -67,6 +76,22 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     await result.until_reported()
     yield result
     await result.close()
+
+
+async def test_member_whose_disk_is_missing_is_rebuilt_only_after_that_is_accepted(cluster: Cluster) -> None:
+    coordinator, phase = cluster.coordinator, accept_disks.AcceptDisks("cp2")
+    cluster.ended["cp2"] = LOST
+    cluster.missing["cp2"] = MissingData("/var/lib/etcd", "/var/lib/etcd", "Configured", "a")
+    assert cluster.due() == ""
+    with pytest.raises(Refused, match="accept-data cp2"):
+        rebuild.check(RebuildEtcdArguments("cp2", force=True), coordinator)
+    with pytest.raises(Refused, match="fstab"):
+        accept_disks.check(AcceptDataArguments("cp2"), coordinator)
+    cluster.missing["cp2"] = MissingData("/var/lib/etcd", "/var/lib/etcd", "Empty", "b")
+    assert cluster.due() == ""
+    assert isinstance(await phase.run(coordinator), Wait)
+    assert cluster.due() == "cp2"
+    assert await phase.run(coordinator) == DONE
 
 
 async def test_member_is_rebuilt_once_data_loss_is_confirmed(cluster: Cluster) -> None:

@@ -144,6 +144,7 @@ COMMANDS = {
     "operator revoke": "admin@laptop --yes",
     "reset": "w1 --yes",
     "version": "",
+    "accept-data": "cp1 --yes",
     "relocate": "--yes",
     "reconnect": "127.0.0.1:PORT --dry-run",
 }

@@ -1,0 +1,55 @@
+"""`kubefort-agent wait-for-disks`, which units run before they start. Every boot waits for its imports."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import sys
+import time
+from pathlib import Path
+
+from kubefort.disks import WAITING, Directory, Disks, etcd_can_found, etcd_has_data
+from kubefort.system import paths
+
+TIMEOUT_S = 60.0
+"""Less than systemd's default timeout for a start."""
+INTERVAL_S = 0.5
+
+
+def wait(user: str, root: Path, timeout: float = TIMEOUT_S) -> int:
+    """Return 0 once the service `user` may start, or WAITING after `timeout` seconds. Print what it waits for."""
+    end, printed = time.monotonic() + timeout, ""
+    while reason := _blocker(user, root):
+        if reason != printed:
+            sys.stderr.write(f"{user} waits: {(printed := reason)}; run `kfctl doctor` on this host\n")
+        if time.monotonic() >= end:
+            return WAITING
+        time.sleep(INTERVAL_S)
+    if user == "coordinator":
+        _remember_coordinator(root)
+    return 0
+
+
+def _blocker(user: str, root: Path) -> str:
+    disks = Disks(root)
+    needed = [each for each in disks.recorded() if user in each.users]
+    if missing := disks.missing(needed):
+        return "; ".join(each.summary for each in missing.values())
+    runs_etcd = user == "kubelet" and any(each.name == "etcd" for each in needed)
+    if runs_etcd and not etcd_has_data(root) and etcd_can_found(root):
+        return f"{paths.ETCD_DATA} has no data, and kubeadm's manifest would found a new cluster"
+    return ""
+
+
+def _remember_coordinator(root: Path) -> None:
+    """Record the coordinator's directory here, because its host may have no agent."""
+    if any(_below(root, each).exists() for each in (paths.DATABASE, paths.COORDINATORS)):
+        disks = Disks(root)
+        host = next((each.host for each in disks.records.values()), socket.gethostname())
+        with contextlib.suppress(OSError):
+            _below(root, paths.COORDINATOR).mkdir(0o700, exist_ok=True)
+            disks.remember(host, Directory("coordinator", paths.COORDINATOR, ("coordinator",)))
+
+
+def _below(root: Path, path: Path) -> Path:
+    return root / path.relative_to("/")

@@ -1,0 +1,65 @@
+"""What is mounted on a host, and what is configured to be (proc_pid_mountinfo(5), fstab(5), systemd.mount(5))."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path, PurePosixPath
+
+_OCTAL = re.compile(r"\\([0-7]{3})")
+_HEXADECIMAL = re.compile(r"\\x([0-9a-f]{2})")
+
+
+class Mounts:
+    """The mounts of the host below `root` at construction. All paths are the host's."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root = os.path.realpath(root)
+        self._mounted: dict[str, tuple[str, str]] = {}  # mount point → device, and the directory of it that is mounted
+        for fields in self._table("proc/self/mountinfo"):
+            self._mounted[fields[4]] = (fields[2], fields[3])
+        entries = [(*fields, "", "", "") for fields in self._table("etc/fstab")]
+        listed = [each[1] for each in entries if each[1].startswith("/") and each[2] != "swap" and _is_auto(each[3])]
+        units = (each.stem for each in root.glob("etc/systemd/system/*.*s/*.mount"))  # NAME.wants and NAME.requires
+        enabled = (_HEXADECIMAL.sub(lambda m: chr(int(m[1], 16)), f"/{each}".replace("-", "/")) for each in units)
+        self._configured = (*listed, *enabled)
+
+    def _table(self, file: str) -> list[list[str]]:
+        try:
+            lines = Path(self._root, file).read_text(errors="surrogateescape").splitlines()
+        except OSError:
+            return []
+        rows = (line.split() for line in lines if line.strip() and not line.lstrip().startswith("#"))
+        return [[_OCTAL.sub(lambda m: chr(int(m[1], 8)), each) for each in row] for row in rows]
+
+    def resolve(self, path: str) -> str:
+        """Return the path without symbolic links. Neither the path nor a link's target has to exist."""
+        real = os.path.realpath(os.path.join(self._root, path.lstrip("/")))
+        return f"/{real.removeprefix(self._root).lstrip('/')}"
+
+    def holding(self, real: str) -> str:
+        """Return the mount point of the disk that has a resolved path.
+
+        A directory that is mounted on itself, as the kubelet may do with its own, is not a disk.
+        """
+        points = [each for each in _upwards(real) if each in self._mounted and each != "/"]
+        for point, above in zip(points, (*points[1:], "/"), strict=False):
+            device, source = self._mounted.get(above, ("", "/"))
+            if self._mounted[point] != (device, os.path.join(source, os.path.relpath(point, above))):
+                return point
+        return "/"
+
+    def expected(self, real: str) -> str:
+        """Return a mount point at or above a resolved path that is to be mounted at boot but is not, or ""."""
+        # Do not resolve the path of a disk that is mounted: it may be an NFS share that hangs.
+        absent = {os.path.normpath(each) for each in self._configured} - self._mounted.keys()
+        points = {self.resolve(each) for each in absent} - self._mounted.keys() - {"/"}
+        return next((each for each in reversed(_upwards(real)) if each in points), "")
+
+
+def _is_auto(options: str) -> bool:
+    return "noauto" not in options.split(",")
+
+
+def _upwards(path: str) -> list[str]:
+    return [path, *map(str, PurePosixPath(path).parents)]
