@@ -265,7 +265,7 @@ async def test_the_schedule_needs_a_window_and_health_and_never_loops(running: R
     running.fakes.kubernetes.not_ready = "no network"
     assert await due(coordinator) is None
     running.fakes.kubernetes.not_ready = ""
-    running.world.host_named("w-2").clock = 7200.0
+    running.world.host_named("w-2").clock = -7200.0
     await hosts.report()
     assert await due(coordinator) is None, "the window may be open only by a wrong clock"
     running.world.host_named("w-2").clock = 0.0
