@@ -34,17 +34,13 @@ MAX_TOKEN_BYTES = 16 << 10
 TOKENS = "pods/*/volumes/kubernetes.io~projected/*/token"
 
 
-class _Claims(msgspec.Struct):
-    nbf: float
-
-
 def _start_times(host: Host) -> set[float]:
     """Return the Unix times from which the pods' tokens are valid (RFC 7519, section 4.1.5). Blocks."""
     found = set()
     for path in host.path(paths.KUBELET).glob(TOKENS):
-        with contextlib.suppress(OSError, ValueError, IndexError, RecursionError), path.open("rb") as file:
+        with contextlib.suppress(OSError, ValueError, LookupError, RecursionError), path.open("rb") as file:
             claims = base64.urlsafe_b64decode(file.read(MAX_TOKEN_BYTES).split(b".")[1] + b"==")
-            found.add(msgspec.json.decode(claims, type=_Claims).nbf)
+            found.add(msgspec.convert(msgspec.json.decode(claims, type=dict)["nbf"], float))
     return found
 
 
