@@ -67,6 +67,7 @@ nav:
       - tasks/upgrade-component.md
       - tasks/self-upgrade.md
       - tasks/reboots.md
+      - tasks/shutdown.md
       - tasks/power.md
       - tasks/fencing.md
       - tasks/change-settings.md

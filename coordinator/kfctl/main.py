@@ -39,6 +39,7 @@ SECTIONS = {
         "upgrade": "Upgrade or roll back Kubernetes.",
         "self-upgrade": "Upgrade Kubefort itself on every host.",
         "restart": "Restart a component in a rollout.",
+        "shutdown": "Stop the whole cluster and power off every host.",
         "convert": "Change the run mode of components.",
         "vip": "Inspect or move the virtual IP of the API servers.",
         "load-balancer": "Configure the load balancer for the API servers.",

@@ -27,6 +27,7 @@ from kubefort_coordinator.agents.node_sample import NodeSample
 from kubefort_coordinator.agents.pacing import Pacing
 from kubefort_coordinator.agents.remote_checks import RemoteChecks
 from kubefort_coordinator.agents.sessions import AgentSessions
+from kubefort_coordinator.agents.shutdown_orders import ShutdownOrders
 from kubefort_coordinator.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.artifacts.downloads import DownloadQueue
@@ -119,6 +120,12 @@ class Coordinator:
         self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
             self.publisher.notifier
         )
+        self.shutdown = ShutdownOrders(self._wake_all, lambda: self.monotonic())
+
+    def _wake_all(self) -> None:
+        self.changed.notify()
+        for host in self.records.hosts():
+            self.publisher.notifier(host.name).notify()
 
     def _on_record_change(self, kind: str, name: str) -> None:
         self.publisher.invalidate(kind, name)

@@ -6,6 +6,7 @@ import contextlib
 import json
 import re
 import shutil
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -132,3 +133,21 @@ async def reboot() -> None:
     """Ask logind to reboot, which lets the kubelet stop its pods first. Raises CommandFailed."""
     # A soft reboot would keep the kernel and the boot ID.
     await run("systemctl", "reboot", env={"SYSTEMCTL_SKIP_AUTO_SOFT_REBOOT": "1"})
+
+
+async def power_off() -> None:
+    """Power the host off, whatever inhibits that. Raises CommandFailed."""
+    await run("systemctl", "poweroff", "--ignore-inhibitors")
+
+
+async def force_power_off_at(moment: float) -> None:
+    """Have systemd power the host off at `moment` (monotonic seconds), even if the agent or a shutdown hangs by then.
+
+    Services are not stopped, but file systems are unmounted. The pods are killed first, because systemd would wait 90 s
+    for one that ignores SIGTERM. Does nothing if that moment is already set. Raises CommandFailed.
+    """
+    unit, seconds = f"kubefort-deadline-{moment:.0f}.service", max(0.0, moment - time.monotonic())
+    if (await run("systemctl", "is-active", "--quiet", unit, check=False)).code:
+        script = f"sleep {seconds:.1f} || exit; systemctl kill -s KILL kubepods.slice; systemctl poweroff --force"
+        options = ("--quiet", "--collect", f"--unit={unit}", "--description=Deadline of kfctl shutdown")
+        await run("systemd-run", *options, "--property=DefaultDependencies=no", "/bin/sh", "-c", script)

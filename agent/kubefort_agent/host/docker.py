@@ -210,6 +210,16 @@ async def restarts(name: str) -> int:
     return int(container.attrs["RestartCount"]) if container is not None else 0
 
 
+async def stop(name: str, timeout_s: float) -> None:
+    """Stop a container if it exists, and kill it after `timeout_s`. Docker starts it again when it starts itself."""
+
+    def work(client: DockerClient) -> None:
+        if (container := _container(client, name)) is not None:
+            container.stop(timeout=max(0, int(timeout_s)))
+
+    await _with_client(work)
+
+
 async def remove(name: str) -> None:
     """Stop and remove a container if it exists."""
     await _durably(lambda client: _remove(_container(client, name)))

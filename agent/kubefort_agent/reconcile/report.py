@@ -28,6 +28,7 @@ from kubefort.model.status import (
     Pending,
     RuntimeStatus,
     ServiceAddressStatus,
+    ShutdownStatus,
 )
 from kubefort.system import log
 
@@ -69,6 +70,7 @@ class Report:
         self._service_addresses: ServiceAddressStatus | None = None
         self._service_networks: tuple[str, ...] | None = None
         self._bgp: BgpStatus | None = None
+        self._shutdown: ShutdownStatus | None = None
         self._certificates: tuple[CertificateState, ...] = ()
         self._runtime: RuntimeStatus | None = None
         self._missing_data: tuple[MissingData, ...] = ()
@@ -167,6 +169,11 @@ class Report:
             self._bgp = status
             self.changed.set()
 
+    def shutdown(self, status: ShutdownStatus) -> None:
+        """Record the host's progress in a shutdown of the cluster."""
+        self._shutdown = status
+        self.changed.set()
+
     def service_networks(self, networks: tuple[str, ...] | None) -> None:
         """Record the networks in which the host can hold Service addresses."""
         if networks != self._service_networks:
@@ -257,10 +264,13 @@ class Report:
             busy=self.grace.is_busy(),
             bgp=self._bgp,
             missing_data=self._missing_data,
+            shutdown=self._shutdown,
         )
 
     def summary(self) -> str:
         """Return the one-line status that `systemctl status` shows."""
+        if self._shutdown is not None:
+            return "shutting down with the cluster"
         if self._spec is None:
             return "waiting for the first spec"
         prefix = f"generation {self._spec.generation}, stage {self._spec.stage}"

@@ -45,6 +45,7 @@ from kubefort_agent.reconcile.tokenwatch import TokenWatch
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.resources import secret
 from kubefort_agent.service import coordinator_address
+from kubefort_agent.service.cluster_shutdown import ClusterShutdown
 from kubefort_agent.service.coordinator_client import CoordinatorClient
 from kubefort_agent.service.identity import common_name, follow, keep_valid, validity_error
 from kubefort_agent.service.link import Link
@@ -80,6 +81,7 @@ class Agent:
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
         self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, host)
+        self._shutdown = ClusterShutdown(host, self._report, lambda: self._specs.spec)
         self._link = Link(
             lambda: coordinator_address.known(host, self._specs.spec),
             self._identity,
@@ -97,6 +99,7 @@ class Agent:
             Pace(host.path(paths.PACE)),
             lambda names: secret.held(host, names),
             lambda: coordinator_address.announced(host, self._specs.spec),
+            self._shutdown.order,
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         host.current_spec = self._link.current_spec
@@ -151,7 +154,7 @@ class Agent:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
         tasks = [
-            asyncio.ensure_future(work)
+            asyncio.ensure_future(self._shutdown.ending(work))
             for work in (
                 self._reconciler.run(),
                 self._reconciler.health.run(),
@@ -171,9 +174,9 @@ class Agent:
                 watch_reboot_required(self._report),
                 watch_neighbor_limit(self._report, self._host),
                 keep_valid(self._identity, self._source),
-                watchdog(self._status_line),
             )
         ]
+        tasks += map(asyncio.ensure_future, (self._shutdown.run(), watchdog(self._status_line)))
         tasks.append(link := asyncio.ensure_future(self._link.run()))
         addresses = AddressWatch(self._report.changed.set)  # an operator adds one, and at once asks to use it
         notify("READY=1")
@@ -185,7 +188,8 @@ class Agent:
         for task in tasks:
             if task is not link:
                 task.cancel()
-        await self._source.announce_shutdown()
+        if not self._shutdown.has_begun:  # an announced host is not powered on again with the rest of the cluster
+            await self._source.announce_shutdown()
         link.cancel()
         await asyncio.wait(tasks, timeout=5.0)
         self._reconciler.health.close()

@@ -2,28 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import http.client
 import ipaddress
-import json
 import re
-from typing import Any
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.addresses import host_port
-from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.kubeadm.flags import loopback
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.spec import NodeSpec
-from kubefort.system import files, log, paths, tls
+from kubefort.system import files, log, paths
 
-from kubefort_agent.components.component import Context
-from kubefort_agent.components.kubelet import api_server
 from kubefort_agent.host import Host, facts
-from kubefort_agent.service import config
+from kubefort_agent.service import config, kubelet_api
 
-TIMEOUT_S = 3.0
 MAX_NODE_BYTES = 1 << 20
 
 _log = log.get("link")
@@ -49,21 +40,12 @@ async def announced(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     if spec is None or not spec.reaches("node"):
         return ()
     try:
-        node = await asyncio.to_thread(_read_node, host, spec)
+        path = f"/api/v1/nodes/{spec.node.name}?resourceVersion=0"  # from the cache, not from etcd
+        node = await kubelet_api.read(host, spec, path, MAX_NODE_BYTES)
         address = ipaddress.ip_address(node["metadata"]["annotations"][COORDINATOR_ADDRESS])
-    except (OSError, http.client.HTTPException, KubefortError, ValueError, LookupError, TypeError):
+    except (KubefortError, ValueError, LookupError, TypeError):
         return ()
     return (host_port(str(address), paths.FLEET_PORT),)
-
-
-def _read_node(host: Host, spec: NodeSpec) -> Any:
-    """Read the Node as the kubelet does. Blocks."""
-    context = tls.client_context(host.path(paths.PKI / "ca.crt"))
-    context.load_cert_chain(host.resolve(KUBELET_PEM))
-    server = api_server(Context(spec, facts.HostFacts())).removeprefix("https://")
-    with contextlib.closing(http.client.HTTPSConnection(server, timeout=TIMEOUT_S, context=context)) as connection:
-        connection.request("GET", f"/api/v1/nodes/{spec.node.name}?resourceVersion=0")  # from the cache, not from etcd
-        return json.loads(connection.getresponse().read(MAX_NODE_BYTES))
 
 
 def follow(host: Host, held: NodeSpec | None, new: NodeSpec) -> bool:

@@ -121,6 +121,7 @@ class Link:
         pace: The intervals at which to ping, report and reconnect.
         secrets: Returns (name, content) of the named secrets that this host has.
         announced: Looks up further fallback addresses, which takes a request.
+        shut_down: Accepts an order in a shutdown of the cluster.
     """
 
     def __init__(
@@ -141,12 +142,13 @@ class Link:
         pace: Pace | None = None,
         secrets: Callable[[Iterable[str]], Iterable[tuple[str, bytes]]] = lambda names: (),
         announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None,
+        shut_down: Callable[[fleet_pb2.ShutDown], None] = lambda _: None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._health, self._follow, self._routes = health, follow, routes
-        self._secrets, self._announced = secrets, announced
+        self._secrets, self._announced, self._shut_down = secrets, announced, shut_down
         self._found: tuple[str, ...] = ()
         self._next_lookup = 0.0
         self._routes_applied: int | None = None
@@ -250,6 +252,8 @@ class Link:
                             self._stub, self._last = stub, address
                         if answer.HasField("spec"):
                             self._receive_spec(answer.spec)
+                        elif answer.HasField("shutdown"):
+                            self._shut_down(answer.shutdown)
                         elif answer.HasField("routes"):
                             await self._receive_routes(answer.routes)
                         else:

@@ -63,12 +63,18 @@ async def perform(
                     if warning not in confirmed.warnings:  # for example, a host failed during the prompt
                         click.echo(f"Warning: {warning}.", err=True)
             await follow_queue(client, operation.id, timeout, output)
-        elif output == "json":
-            echo_json(operation)
         else:
-            click.echo("\n  ".join(["Dry run. These steps would run:", *(phase.title for phase in operation.phases)]))
-            for warning in operation.warnings:
-                click.echo(f"Warning: {warning}.")
+            print_dry_run(operation, output)
+
+
+def print_dry_run(operation: OperationState, output: Output) -> None:
+    """Print the phases and warnings of an operation that has not started."""
+    if output == "json":
+        echo_json(operation)
+        return
+    click.echo("\n  ".join(["Dry run. These steps would run:", *(phase.title for phase in operation.phases)]))
+    for warning in operation.warnings:
+        click.echo(f"Warning: {warning}.")
 
 
 def _done(operation: OperationState) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -220,6 +220,17 @@ class Client:
                     yield state
                 else:
                     return
+        except grpc.aio.AioRpcError as error:
+            raise as_user_error(error, self.address) from error
+
+    async def shut_down(
+        self, total_s: float, left_s: float, *, dry_run: bool = False
+    ) -> AsyncGenerator[OperationState, None]:
+        """Shut the cluster down within the `left_s` of `total_s` seconds that remain, and yield its states."""
+        request = wire.ShutDownClusterRequest(seconds=total_s, left_s=left_s, dry_run=dry_run)
+        try:
+            async for answer in self._stub.ShutDownCluster(request, timeout=total_s):
+                yield _operation(answer.operation)
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 

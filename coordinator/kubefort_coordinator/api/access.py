@@ -53,6 +53,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/WatchOperation": Access(role="viewer", audited=False),
     "/kubefort.v1.ControlService/AbortOperation": Access(role="operator"),
     "/kubefort.v1.ControlService/ResumeOperation": Access(role="operator"),
+    "/kubefort.v1.ControlService/ShutDownCluster": Access(role="admin"),
     "/kubefort.v1.ControlService/GetOverview": Access(role="viewer", audited=False),
     "/kubefort.v1.ControlService/GetEtcdStatus": Access(role="viewer", audited=False),
     "/kubefort.v1.ControlService/GetPower": Access(role="admin"),

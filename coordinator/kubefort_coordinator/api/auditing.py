@@ -12,7 +12,7 @@ from kubefort.model.access import AuditEntry, Outcome
 from kubefort.model.operation import GateSettings, OperationState, Plan
 from kubefort.model.text import printable
 from kubefort.pki import identity
-from kubefort.v1.control_pb2 import IssueKubeconfigRequest, IssueKubeconfigResponse
+from kubefort.v1.control_pb2 import IssueKubeconfigRequest, IssueKubeconfigResponse, ShutDownClusterRequest
 from msgspec.structs import replace
 
 from kubefort_coordinator.api.access import ACCESS
@@ -122,6 +122,8 @@ class Auditor:
         """Check and audit the enclosed call. The block adds what it learns to the yielded details."""
         self._check_role(method, request)
         access, caller, details = ACCESS[method], CALLER.get(), describe_request(request)
+        if not isinstance(request, ShutDownClusterRequest):
+            self._coordinator.shutdown.admit(changes=access.audited)
         if not access.audited or (getattr(request, "dry_run", False) and not access.hosts):
             audited: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         elif access.hosts or access.token:

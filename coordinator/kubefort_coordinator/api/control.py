@@ -13,7 +13,7 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
-from kubefort.model import document, support
+from kubefort.model import cluster_shutdown, document, support
 from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
@@ -35,6 +35,7 @@ from kubefort_coordinator.desired.render import node_of
 from kubefort_coordinator.engine import planner
 from kubefort_coordinator.engine.progress import differences
 from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations import shutdown
 from kubefort_coordinator.operations.registry import PLANNERS
 from kubefort_coordinator.pki import operators, users
 from kubefort_coordinator.state.records import OperatorRecord
@@ -108,6 +109,18 @@ class Control(ControlServiceServicer):
     async def ResumeOperation(self, request: wire.ResumeOperationRequest, context: Any) -> wire.ResumeOperationResponse:
         state = self._runner.resume(request.id, tuple(request.ignored_checks))
         return wire.ResumeOperationResponse(operation=document.encode(state))
+
+    async def ShutDownCluster(
+        self, request: wire.ShutDownClusterRequest, context: Any
+    ) -> AsyncIterator[wire.ShutDownClusterResponse]:
+        coordinator = self._coordinator
+        countdown = cluster_shutdown.countdown(request.seconds, request.left_s, now=coordinator.monotonic())
+        if request.dry_run:
+            yield wire.ShutDownClusterResponse(operation=document.encode(shutdown.plan(coordinator, countdown)))
+            return
+        coordinator.shutdown.begin(countdown, f"operator/{CALLER.get().name}")
+        async for state in shutdown.watch(coordinator):
+            yield wire.ShutDownClusterResponse(operation=document.encode(state))
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
         return await self._overviews.respond(request)

@@ -167,7 +167,7 @@ class Fleet(FleetServiceServicer):
         while not reader.done():
             seen = changed.count
             check_key(CALLER.get(), self._coordinator.records)
-            may_send = self._coordinator.fencing.may_send_spec(host)
+            may_send = self._coordinator.fencing.may_send_spec(host) and not self._coordinator.shutdown.suspends
             if may_send and self._coordinator.routes.is_behind(routes):
                 async with self._coordinator.routes.update(routes) as update:
                     yield wire.ConnectResponse(routes=update)
@@ -193,6 +193,11 @@ class Fleet(FleetServiceServicer):
             raise error
 
     def _pending_requests(self, host: str) -> Iterator[tuple[str, wire.ConnectResponse]]:
+        shutdown = self._coordinator.shutdown
+        if (order := shutdown.message()) is not None:
+            yield str(shutdown.countdown), wire.ConnectResponse(shutdown=order)
+        if shutdown.leaderless:
+            return
         yield from _status_request(self._coordinator, host)
         trusted = self._coordinator.sessions.session(host).trusts
         if (trust := fleet_ca.trust_update(self._coordinator, CALLER.get().key, trusted)) is not None:

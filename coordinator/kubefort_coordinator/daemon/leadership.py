@@ -16,12 +16,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import coordinators
+from kubefort.model import cluster_shutdown, coordinators
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
 
 from kubefort_coordinator.cluster import announcements
 from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.daemon import leaderless_shutdown
 from kubefort_coordinator.daemon.backup import roll_back, take_over
 from kubefort_coordinator.daemon.full_etcd import FullEtcd
 from kubefort_coordinator.daemon.lost_quorum import LostQuorum
@@ -44,6 +45,7 @@ class LeaderElection:
 
     Attributes:
         make: Builds the coordinator for an etcd store or, given None, for the local SQLite file.
+        run_directory: Where this host's agent and kfctl leave word of a shutdown.
         serving: The coordinator while this process serves, otherwise None. `server` is its server.
     """
 
@@ -51,6 +53,7 @@ class LeaderElection:
     listen: str
     make: Callable[[Store | None], Coordinator]
     config: Path = paths.COORDINATORS
+    run_directory: Path = paths.RUN
     serving: Coordinator | None = field(default=None, init=False)
     server: Server | None = field(default=None, init=False)
     _last_error: str = field(default="", init=False)
@@ -134,9 +137,13 @@ class LeaderElection:
                 try:
                     if await replica.in_thread(replica.step):
                         return True
-                except Unavailable:
-                    await self._lost_quorum.power_on_if_due(replica)
-                    await self._full_etcd.repair_if_due(replica)
+                except KubefortError as error:
+                    await leaderless_shutdown.serve_if_requested(
+                        replica, self.directory, self.run_directory, self.make, self.listen
+                    )
+                    if isinstance(error, Unavailable) and self._countdown() is None:
+                        await self._lost_quorum.power_on_if_due(replica)
+                        await self._full_etcd.repair_if_due(replica)
                     raise
                 self._full_etcd.reset()
                 self._lost_quorum.reset()
@@ -149,6 +156,10 @@ class LeaderElection:
             await replica.in_thread(replica.close)
         return False
 
+    def _countdown(self) -> cluster_shutdown.Countdown | None:
+        """Return the shutdown of the cluster that this host's agent has heard of, if any."""
+        return cluster_shutdown.load(self.run_directory / paths.COUNTDOWN.name)
+
     async def _lead(self, replica: Replica) -> None:
         address = replica.config.address
         with contextlib.closing(self.make(replica.store)) as coordinator:
@@ -159,7 +170,7 @@ class LeaderElection:
             try:
                 await self._serve(coordinator, replica)
             finally:
-                if (task := asyncio.current_task()) is not None and task.cancelling():
+                if (task := asyncio.current_task()) is not None and task.cancelling() and not self._countdown():
                     await announcements.record_own(coordinator, address)
                 coordinator.events.flush()
                 with contextlib.suppress(Unavailable):
@@ -170,6 +181,8 @@ class LeaderElection:
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Serve until the state must migrate to the other store, or until the replica loses the lease."""
         server, tasks = Server(coordinator), list[asyncio.Task[object]]()
+        if (countdown := self._countdown()) is not None:  # continue what an earlier leader or process began
+            coordinator.shutdown.begin(countdown)
         try:
             await server.start(self.listen)
             self.serving, self.server = coordinator, server

@@ -27,10 +27,12 @@ from kubefort_coordinator.controllers import (
     returned_hosts,
     scheduler,
     service_addresses,
+    shutdown_pods,
 )
 from kubefort_coordinator.daemon.port import Port
 from kubefort_coordinator.daemon.server_certificate import ServerCertificate
 from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.operations import shutdown
 from kubefort_coordinator.operations.node import drain
 from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.util import memory
@@ -90,14 +92,16 @@ class Server:
         coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
-        self._loops = [asyncio.create_task(each) for each in (self.runner.run(), certificate.run())]
+        loops = (coordinator.shutdown.suspending(self.runner.run), certificate.run(), shutdown.run(coordinator))
+        self._loops = [*map(asyncio.create_task, loops)]
         for name in controllers:
             self.start_controller(name)
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     def start_controller(self, name: str) -> None:
-        """Run one of CONTROLLERS until the server stops."""
-        self._loops.append(asyncio.create_task(CONTROLLERS[name](self._coordinator, self.runner)))
+        """Run one of CONTROLLERS until the server stops, except during a shutdown of the cluster."""
+        controller = partial(CONTROLLERS[name], self._coordinator, self.runner)
+        self._loops.append(asyncio.create_task(self._coordinator.shutdown.suspending(controller)))
 
     def connections(self) -> dict[str, int]:
         """Return the number of open connections of each port, after `start`."""
@@ -116,4 +120,5 @@ class Server:
         if self._loops:
             await asyncio.wait(self._loops)
         await asyncio.gather(self._enrolment.stop(), self._fleet.stop())
-        self._coordinator.audit.flush()
+        if not self._coordinator.shutdown.leaderless:  # its store is discarded, and the entries must not be
+            self._coordinator.audit.flush()

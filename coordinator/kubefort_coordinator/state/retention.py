@@ -12,8 +12,8 @@ import re
 import time
 from collections.abc import Iterable
 
-SERIES = ("etcd", "manual", "before-upgrade", "before-restore", "after-change")
-SCHEDULED, MANUAL, BEFORE_UPGRADE, BEFORE_RESTORE, AFTER_CHANGE = SERIES
+SERIES = ("etcd", "manual", "before-upgrade", "before-restore", "after-change", "before-shutdown")
+SCHEDULED, MANUAL, BEFORE_UPGRADE, BEFORE_RESTORE, AFTER_CHANGE, BEFORE_SHUTDOWN = SERIES
 
 MAX_NAMED = 20
 """The most snapshots that can be saved with a name. They never expire, and they share a disk with etcd."""

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address, is_network
 from kubefort.model.disks import MissingData
+from kubefort.model.cluster_shutdown import Step
 from kubefort.model.document import Document
 from kubefort.model.service_addresses import MAX_POOL
 from kubefort.model.text import printable_lines
@@ -252,6 +253,13 @@ def host_route(address: str) -> str:
     return str(ipaddress.ip_network(address.partition("/")[0]))
 
 
+class ShutdownStatus(AgentReport, frozen=True):
+    """A host's progress in `kfctl shutdown`: the last step that it has finished, and what went wrong so far."""
+
+    done: Step | None = None
+    warnings: Annotated[tuple[Message, ...], Limit(items=16)] = ()
+
+
 class NodeStatus(AgentReport, frozen=True):
     """The state of a host at generation `observed_generation`.
 
@@ -271,6 +279,7 @@ class NodeStatus(AgentReport, frozen=True):
         busy: The host is overloaded, which may explain a timeout.
         bgp: None if the host has no BGP peer. It does not affect `healthy`.
         missing_data: The directories whose disks the host waits for.
+        shutdown: None unless the host has heard of a shutdown of the cluster in this boot.
     """
 
     observed_generation: int
@@ -296,6 +305,7 @@ class NodeStatus(AgentReport, frozen=True):
     busy: bool = False
     bgp: BgpStatus | None = None
     missing_data: Annotated[tuple[MissingData, ...], Limit(items=16)] = ()
+    shutdown: ShutdownStatus | None = None
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

@@ -35,6 +35,10 @@ ROUTES = STATE / "routes.json"
 PACE = STATE / "pace.json"
 LEDGER = STATE / "owned.json"
 EDITS = STATE / "edits"
+COUNTDOWN = RUN / "shutdown.json"
+"""Exists while `kfctl shutdown` stops this host. It is in /run, so it cannot reach a later boot."""
+SHUTDOWN_REQUEST = RUN / "shutdown-request"
+"""Asks a replicated coordinator that finds no leader to accept `kfctl shutdown`."""
 
 KUBERNETES = Path("/etc/kubernetes")
 PKI = KUBERNETES / "pki"

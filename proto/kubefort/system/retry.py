@@ -29,6 +29,20 @@ async def within(seconds: float, work: Awaitable[T]) -> T:
     return task.result()
 
 
+async def unless(event: asyncio.Event, work: Awaitable[object]) -> bool:
+    """Await `work`, but cancel it once `event` is set. Return whether it finished, after it has ended in either way."""
+    task, happened = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+    try:
+        done, _ = await asyncio.wait({task, happened}, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        happened.cancel()
+        if task.cancel():
+            await asyncio.wait({task})
+    if task in done:
+        task.result()
+    return task in done
+
+
 def backoff(first: float, most: float, factor: float = 2.0) -> Iterator[float]:
     """Yield delays in seconds that grow from `first` to `most`, each randomized to 50-100% of its value."""
     pause = first

@@ -65,6 +65,53 @@ class StartOperationResponse(_message.Message):
 Global___StartOperationResponse: _TypeAlias = StartOperationResponse  # noqa: Y015
 
 @_typing.final
+class ShutDownClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    LEFT_S_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.float
+    """The seconds from the operator's request to the deadline."""
+    left_s: _builtins.float
+    """How many of them are left. A request that is repeated thus keeps its deadline."""
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.float = ...,
+        left_s: _builtins.float = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "left_s", b"left_s", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShutDownClusterRequest: _TypeAlias = ShutDownClusterRequest  # noqa: Y015
+
+@_typing.final
+class ShutDownClusterResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_FIELD_NUMBER: _builtins.int
+    operation: _builtins.bytes
+    """OperationState, JSON. A shutdown is not journalled, so no other call knows its ID."""
+    def __init__(
+        self,
+        *,
+        operation: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShutDownClusterResponse: _TypeAlias = ShutDownClusterResponse  # noqa: Y015
+
+@_typing.final
 class GetClusterFileRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -60,6 +60,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.ResumeOperationRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.ResumeOperationResponse.FromString,
                 _registered_method=True)
+        self.ShutDownCluster = channel.unary_stream(
+                '/kubefort.v1.ControlService/ShutDownCluster',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.ShutDownClusterRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.ShutDownClusterResponse.FromString,
+                _registered_method=True)
         self.GetOverview = channel.unary_unary(
                 '/kubefort.v1.ControlService/GetOverview',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.GetOverviewRequest.SerializeToString,
@@ -196,6 +201,13 @@ class ControlServiceServicer:
 
     def ResumeOperation(self, request, context):
         """Resume a failed or paused operation.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ShutDownCluster(self, request, context):
+        """Stop the whole cluster, or follow the shutdown that is under way. With dry_run, only return its phases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -363,6 +375,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.ResumeOperation,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.ResumeOperationRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.ResumeOperationResponse.SerializeToString,
+            ),
+            'ShutDownCluster': grpc.unary_stream_rpc_method_handler(
+                    servicer.ShutDownCluster,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.ShutDownClusterRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.ShutDownClusterResponse.SerializeToString,
             ),
             'GetOverview': grpc.unary_unary_rpc_method_handler(
                     servicer.GetOverview,
@@ -601,6 +618,33 @@ class ControlService:
             '/kubefort.v1.ControlService/ResumeOperation',
             kubefort_dot_v1_dot_control__pb2.ResumeOperationRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.ResumeOperationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ShutDownCluster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kubefort.v1.ControlService/ShutDownCluster',
+            kubefort_dot_v1_dot_control__pb2.ShutDownClusterRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.ShutDownClusterResponse.FromString,
             options,
             channel_credentials,
             insecure,

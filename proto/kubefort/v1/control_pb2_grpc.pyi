@@ -43,6 +43,8 @@ class ControlServiceStub:
     """Abort a running operation, if that is safe."""
     ResumeOperation: _grpc.UnaryUnaryMultiCallable[_control_pb2.ResumeOperationRequest, _control_pb2.ResumeOperationResponse]
     """Resume a failed or paused operation."""
+    ShutDownCluster: _grpc.UnaryStreamMultiCallable[_control_pb2.ShutDownClusterRequest, _control_pb2.ShutDownClusterResponse]
+    """Stop the whole cluster, or follow the shutdown that is under way. With dry_run, only return its phases."""
     GetOverview: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetOverviewRequest, _control_pb2.GetOverviewResponse]
     """Return the state of the cluster, its hosts and its operations."""
     GetEtcdStatus: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetEtcdStatusRequest, _control_pb2.GetEtcdStatusResponse]
@@ -94,6 +96,8 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Abort a running operation, if that is safe."""
     ResumeOperation: _aio.UnaryUnaryMultiCallable[_control_pb2.ResumeOperationRequest, _control_pb2.ResumeOperationResponse]  # type: ignore[assignment]
     """Resume a failed or paused operation."""
+    ShutDownCluster: _aio.UnaryStreamMultiCallable[_control_pb2.ShutDownClusterRequest, _control_pb2.ShutDownClusterResponse]  # type: ignore[assignment]
+    """Stop the whole cluster, or follow the shutdown that is under way. With dry_run, only return its phases."""
     GetOverview: _aio.UnaryUnaryMultiCallable[_control_pb2.GetOverviewRequest, _control_pb2.GetOverviewResponse]  # type: ignore[assignment]
     """Return the state of the cluster, its hosts and its operations."""
     GetEtcdStatus: _aio.UnaryUnaryMultiCallable[_control_pb2.GetEtcdStatusRequest, _control_pb2.GetEtcdStatusResponse]  # type: ignore[assignment]
@@ -172,6 +176,14 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ResumeOperationResponse, _abc.Awaitable[_control_pb2.ResumeOperationResponse]]:
         """Resume a failed or paused operation."""
+
+    @_abc_1.abstractmethod
+    def ShutDownCluster(
+        self,
+        request: _control_pb2.ShutDownClusterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.ShutDownClusterResponse], _abc.AsyncIterator[_control_pb2.ShutDownClusterResponse]]:
+        """Stop the whole cluster, or follow the shutdown that is under way. With dry_run, only return its phases."""
 
     @_abc_1.abstractmethod
     def GetOverview(

@@ -223,6 +223,7 @@ class ConnectResponse(_message.Message):
     PACE_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     PROBE_FIELD_NUMBER: _builtins.int
+    SHUTDOWN_FIELD_NUMBER: _builtins.int
     spec: _builtins.bytes
     """NodeSpec, JSON."""
     routes: _builtins.bytes
@@ -243,6 +244,8 @@ class ConnectResponse(_message.Message):
     def keys(self) -> Global___ReadKeys: ...
     @_builtins.property
     def probe(self) -> Global___ProbeHost: ...
+    @_builtins.property
+    def shutdown(self) -> Global___ShutDown: ...
     def __init__(
         self,
         *,
@@ -256,16 +259,47 @@ class ConnectResponse(_message.Message):
         pace: Global___Pace | None = ...,
         keys: Global___ReadKeys | None = ...,
         probe: Global___ProbeHost | None = ...,
+        shutdown: Global___ShutDown | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "probe", b"probe", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "probe", b"probe", "routes", b"routes", "shutdown", b"shutdown", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "probe", b"probe", "routes", b"routes", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "health", b"health", "hold", b"hold", "keys", b"keys", "log", b"log", "message", b"message", "pace", b"pace", "probe", b"probe", "routes", b"routes", "shutdown", b"shutdown", "spec", b"spec", "trust", b"trust"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "routes", "log", "hold", "checks", "health", "trust", "pace", "keys", "probe"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["spec", "routes", "log", "hold", "checks", "health", "trust", "pace", "keys", "probe", "shutdown"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___ConnectResponse: _TypeAlias = ConnectResponse  # noqa: Y015
+
+@_typing.final
+class ShutDown(_message.Message):
+    """Take part in a shutdown of the cluster, which cannot be withdrawn. See kubefort.model.cluster_shutdown."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTAL_S_FIELD_NUMBER: _builtins.int
+    LEFT_S_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    total_s: _builtins.float
+    """The seconds from the operator's request to the deadline."""
+    left_s: _builtins.float
+    """The seconds from now to the deadline."""
+    step: _builtins.str
+    """The host may take all steps up to this one."""
+    def __init__(
+        self,
+        *,
+        total_s: _builtins.float = ...,
+        left_s: _builtins.float = ...,
+        step: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_s", b"left_s", "step", b"step", "total_s", b"total_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShutDown: _TypeAlias = ShutDown  # noqa: Y015
 
 @_typing.final
 class Pace(_message.Message):

@@ -1,0 +1,167 @@
+"""Stop pods while the kubelet is stopped: the preStop hook, the stop signal, and SIGKILL after the grace period.
+
+The kubelet's own graceful node shutdown does not serve a whole cluster. It gives all pods one fixed period, stops this
+host's control plane without waiting for other hosts, and ends the pods for good. Here the Pod objects do not change, so
+after the boot the kubelet starts the same pods again. See pkg/kubelet/kuberuntime for the labels and the sequence.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import json
+import math
+import ssl
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from kubefort.model.document import Object
+from kubefort.system import log
+
+if TYPE_CHECKING:
+    from kubefort.cri import api_pb2
+    from kubefort.cri.api_pb2_grpc import RuntimeServiceAsyncStub
+
+CRITICAL_PRIORITY = 2_000_000_000
+"""The priority of the class system-cluster-critical. That of system-node-critical is higher."""
+DEFAULT_GRACE_S = 30.0
+MIN_GRACE_S = 2.0
+"""What the kubelet gives a container whose hook has used up the grace period."""
+CALL_S = 5.0
+
+_log = log.get("shutdown")
+
+
+@dataclass(frozen=True)
+class Container:
+    """A running container. `pre_stop` is its LifecycleHandler, and `ports` maps the names of its ports to numbers."""
+
+    id: str
+    sandbox: str
+    name: str
+    pre_stop: Object
+    ports: Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class Pod:
+    """The running containers of a pod. `containers` stop together, and then `sidecars` one after the other."""
+
+    namespace: str
+    name: str
+    critical: bool
+    grace_s: float
+    containers: tuple[Container, ...]
+    sidecars: tuple[Container, ...] = ()
+
+
+async def running(runtime: RuntimeServiceAsyncStub, specs: Mapping[str, Object]) -> list[Pod]:
+    """Return the pods that have a running container. See `pods_of` for `specs`."""
+    from kubefort.cri import api_pb2
+
+    listed = await runtime.ListContainers(api_pb2.ListContainersRequest(), timeout=CALL_S)
+    return pods_of((each for each in listed.containers if each.state == api_pb2.CONTAINER_RUNNING), specs)
+
+
+def pods_of(containers: Iterable[api_pb2.Container], specs: Mapping[str, Object]) -> list[Pod]:
+    """Group the kubelet's containers by pod, and ignore all others.
+
+    `specs` maps UIDs to PodSpecs. A pod without one has no sidecars, and is critical if it is in kube-system.
+    """
+    by_uid: dict[str, list[api_pb2.Container]] = {}
+    for each in containers:
+        if uid := each.labels.get("io.kubernetes.pod.uid"):
+            by_uid.setdefault(uid, []).append(each)
+    return [_pod(found, specs.get(uid)) for uid, found in by_uid.items()]
+
+
+def _pod(found: Sequence[api_pb2.Container], spec: Object | None) -> Pod:
+    labels, containers = found[0].labels, [*map(_container, found)]
+    namespace = labels.get("io.kubernetes.pod.namespace", "")
+    grace = found[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
+    sidecars = [each["name"] for each in (spec or {}).get("initContainers", ()) if each.get("restartPolicy")]
+    return Pod(
+        namespace,
+        labels.get("io.kubernetes.pod.name", ""),
+        namespace == "kube-system" if spec is None else spec.get("priority", 0) >= CRITICAL_PRIORITY,
+        float(grace) if grace.isdecimal() else DEFAULT_GRACE_S,
+        tuple(each for each in containers if each.name not in sidecars),
+        tuple(each for name in reversed(sidecars) for each in containers if each.name == name),
+    )
+
+
+def _container(found: api_pb2.Container) -> Container:
+    def annotation(name: str, default: Any) -> Any:
+        with contextlib.suppress(ValueError):
+            value = json.loads(found.annotations.get(f"io.kubernetes.container.{name}", ""))
+            return value if isinstance(value, type(default)) else default
+        return default
+
+    ports = {each["name"]: each["containerPort"] for each in annotation("ports", []) if "name" in each}
+    name = found.labels.get("io.kubernetes.container.name", "")
+    return Container(found.id, found.pod_sandbox_id, name, annotation("preStopHandler", {}), ports)
+
+
+async def stop(runtime: RuntimeServiceAsyncStub, pod: Pod, limit: float, host_address: str) -> bool:
+    """Stop a pod within its grace period, and by `limit` (monotonic seconds). Return whether `limit` cut it short."""
+    from kubefort.cri import api_pb2
+
+    due = time.monotonic() + pod.grace_s
+    end, killed = min(due, limit), False
+
+    async def stop_one(container: Container) -> None:
+        nonlocal killed
+        if container.pre_stop:
+            await _run_hook(runtime, container, min(end, limit - MIN_GRACE_S) - time.monotonic(), host_address)
+        now = time.monotonic()
+        seconds = max(0, min(math.ceil(max(end - now, MIN_GRACE_S)), math.floor(limit - now)))
+        request = api_pb2.StopContainerRequest(container_id=container.id, timeout=seconds)
+        await runtime.StopContainer(request, timeout=seconds + CALL_S)
+        killed |= limit < due and time.monotonic() - now >= seconds
+
+    for group in (pod.containers, *((each,) for each in pod.sidecars)):
+        for result in await asyncio.gather(*map(stop_one, group), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+    return killed
+
+
+async def _run_hook(runtime: RuntimeServiceAsyncStub, container: Container, seconds: float, host_address: str) -> None:
+    """Run a preStop hook for at most `seconds`. As with the kubelet, the container stops even if the hook fails."""
+    from grpc.aio import AioRpcError
+    from kubefort.cri import api_pb2
+
+    hook = container.pre_stop
+    if seconds <= 0:
+        return
+    try:
+        async with asyncio.timeout(seconds):
+            if "exec" in hook:
+                await runtime.ExecSync(api_pb2.ExecSyncRequest(container_id=container.id, cmd=hook["exec"]["command"]))
+            elif "sleep" in hook:
+                await asyncio.sleep(hook["sleep"]["seconds"])
+            elif "httpGet" in hook:
+                found = await runtime.PodSandboxStatus(
+                    api_pb2.PodSandboxStatusRequest(pod_sandbox_id=container.sandbox)
+                )
+                address = hook["httpGet"].get("host") or found.status.network.ip or host_address
+                await asyncio.to_thread(_get, address, hook["httpGet"], container.ports, seconds)
+    except (AioRpcError, OSError, http.client.HTTPException, LookupError, TypeError, ValueError) as error:
+        _log.warning("a preStop hook failed", container=container.name, error=str(error) or "timeout")
+
+
+def _get(address: str, action: Object, ports: Mapping[str, int], timeout: float) -> None:
+    """Send the request of an HTTPGetAction. Blocks. Like the kubelet, it does not verify the pod's certificate."""
+    port = int(ports.get(action["port"], action["port"]))
+    connection = http.client.HTTPConnection(address, port, timeout=timeout)
+    if action.get("scheme") == "HTTPS":
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        connection = http.client.HTTPSConnection(address, port, timeout=timeout, context=context)
+    with contextlib.closing(connection):
+        headers = {each["name"]: each["value"] for each in action.get("httpHeaders", ())}
+        connection.request("GET", "/" + action.get("path", "").removeprefix("/"), headers=headers)
+        connection.getresponse()

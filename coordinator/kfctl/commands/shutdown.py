@@ -1,0 +1,49 @@
+"""kfctl shutdown: stop the whole cluster before the power goes."""
+
+from __future__ import annotations
+
+import click
+
+from kfctl.cli.options import DURATION, SKIP_PROMPT, Output, config_of, confirm, mutating, output_option, run
+
+
+@click.command()
+@click.option(
+    "--deadline",
+    type=DURATION,
+    default="5m",
+    show_default=True,
+    help="The time after which every host is off, from 30s to 1h. Steps that take too long are cut short.",
+)
+@mutating(yes=SKIP_PROMPT)
+@output_option
+@click.pass_context
+def command(context: click.Context, deadline: float, yes: bool, dry_run: bool, output: Output) -> None:
+    """Stop the whole cluster and power off every host.
+
+    The command saves an etcd snapshot, stops the applications with their grace periods, stops the control plane, and
+    powers the hosts off. No node is drained or fenced. A host that loses contact stops itself by the deadline.
+
+    A shutdown cannot be cancelled. Running the command again shows its progress, and can bring the deadline forward.
+    After power-on, the cluster and any interrupted operation continue by themselves.
+
+    If etcd has no quorum and the cluster has several coordinators, run the command as root on a control-plane host.
+
+    \b
+    Examples:
+      # Show the steps, and by when each one ends
+      kfctl shutdown --deadline 4m --dry-run
+      # Shut down from the software of a UPS
+      kfctl shutdown --deadline 4m --yes
+    """
+    from kubefort.model.cluster_shutdown import countdown
+
+    from kfctl.actions import shutdown
+
+    countdown(deadline, deadline)
+    if dry_run:
+        run(shutdown.preview(config_of(context), deadline, output))
+        return
+    if not yes:
+        confirm("Stop all applications and power off every host of the cluster? This cannot be cancelled.")
+    run(shutdown.shut_down(config_of(context), deadline, output))

@@ -1,0 +1,92 @@
+"""The shutdown of the cluster that is under way, if any.
+
+It is kept in memory only. It thus needs no quorum to go on, and nothing of it is left to act on after the next boot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from kubefort.errors import Refused, Unavailable
+from kubefort.model.cluster_shutdown import Countdown, Step
+from kubefort.model.operation import OperationState
+from kubefort.system.retry import unless
+from kubefort.v1.fleet_pb2 import ShutDown
+from msgspec.structs import replace
+
+
+class ShutdownOrders:
+    """Holds the order for the hosts, and suspends all other work. `wake` tells every host's stream of a change.
+
+    Attributes:
+        state: The progress of the last shutdown, once its phases run.
+        leaderless: This coordinator is not the leader, and serves only so that the cluster can be shut down.
+    """
+
+    def __init__(self, wake: Callable[[], None], monotonic: Callable[[], float]) -> None:
+        self._wake, self._monotonic = wake, monotonic
+        self.countdown: Countdown | None = None
+        self.state: OperationState | None = None
+        self.requested_by, self.leaderless = "", False
+        self._suspended, self._resumed = asyncio.Event(), asyncio.Event()
+        self._resumed.set()
+
+    @property
+    def suspends(self) -> bool:
+        """Whether all other work is suspended. No spec is sent then."""
+        return self._suspended.is_set()
+
+    def serve_without_leader(self) -> None:
+        self.leaderless = True
+        self._suspend()
+
+    def begin(self, countdown: Countdown, requested_by: str = "") -> None:
+        """Begin a shutdown. If one is under way, only bring its deadline forward."""
+        if self.countdown is None:
+            self.state, self.requested_by = None, requested_by
+        self.countdown = self.countdown.merged(countdown) if self.countdown else countdown
+        self._suspend()
+        self._wake()
+
+    def order(self, step: Step) -> None:
+        """Let the hosts take the steps up to this one."""
+        if self.countdown is not None:
+            self.begin(replace(self.countdown, step=step))
+
+    def end(self) -> None:
+        """Resume all other work, because the hosts have been off and this coordinator's has not."""
+        self.countdown = None
+        if not self.leaderless:
+            self._suspended.clear()
+            self._resumed.set()
+        self._wake()
+
+    def message(self) -> ShutDown | None:
+        """Return the order for a host. After the last phase there is none: a host that connects has been powered on."""
+        countdown = self.countdown
+        if countdown is None or (self.state is not None and self.state.status != "running"):
+            return None
+        left_s = min(countdown.deadline - self._monotonic(), countdown.total_s)
+        return ShutDown(total_s=countdown.total_s, left_s=left_s, step=countdown.step) if left_s > 0 else None
+
+    def admit(self, *, changes: bool) -> None:
+        """Raise Refused or Unavailable if a request other than one for a shutdown cannot be served now."""
+        if self.countdown is not None and (changes or self.leaderless):
+            raise Refused(
+                "the cluster is shutting down",
+                "wait until the hosts are off, then power them on; `kfctl shutdown` shows the progress",
+            )
+        if self.leaderless:
+            raise Unavailable("no coordinator is the leader", "power on enough control-plane hosts for an etcd quorum")
+
+    async def suspending(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work`, except during a shutdown. That cancels it just as stopping the coordinator would."""
+        while True:
+            await self._resumed.wait()
+            if await unless(self._suspended, work()):
+                return
+
+    def _suspend(self) -> None:
+        self._resumed.clear()
+        self._suspended.set()

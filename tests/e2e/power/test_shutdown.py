@@ -1,0 +1,207 @@
+"""Planned power loss on a control-plane host and a worker: `kfctl shutdown` from NUT, its deadline, and `poweroff`."""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+from typing import Any
+
+import pytest
+
+from tests.lab import Host, Lab, bundle, debian, each
+from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.background_command import BackgroundCommand
+from tests.support.cluster.operator import Operator
+from tests.support.paths import REPOSITORY
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+PAGE = (REPOSITORY / "docs/tasks/shutdown.md").read_text()
+LOG = "/var/lib/stops/log"
+COUNTDOWN = "/run/kubefort/shutdown.json"
+NOTE = 'echo "$(date +%s) {}" >>/stops/log'
+IDLE = "while :; do sleep 1 & wait; done"
+# On the worker, this takes longer than the 20 s that the kubelet's graceful node shutdown allows.
+WORK = "[ $NODE = w1 ] && sleep 24; nc -w 3 $KUBERNETES_SERVICE_HOST 443 </dev/null"
+STOP = f"{NOTE.format('term')}; {WORK} && {NOTE.format('done')}"
+
+
+def container(name: str, on_term: str, **more: Any) -> dict[str, Any]:
+    return {
+        "name": name,
+        "image": bundle.TEST_IMAGE,
+        "imagePullPolicy": "Never",
+        "command": ["/bin/sh", "-c", f"stop() {{ {on_term}; exit 1; }}; trap stop TERM; {IDLE}"],
+        "env": [{"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
+        "volumeMounts": [{"name": "stops", "mountPath": "/stops"}],
+        **more,
+    }
+
+
+def workload(kind: str, name: str, pod: dict[str, Any]) -> dict[str, Any]:
+    volume = {"name": "stops", "hostPath": {"path": "/var/lib/stops", "type": "DirectoryOrCreate"}}
+    labels = {"app": name}
+    template = {"metadata": {"name": name, "labels": labels}, "spec": {"volumes": [volume], **pod}}
+    if kind == "Pod":
+        return {"apiVersion": "v1", "kind": kind, **template}
+    spec = {"template": template} | ({} if kind == "Job" else {"selector": {"matchLabels": labels}})
+    api_version = "batch/v1" if kind == "Job" else "apps/v1"
+    return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, "spec": spec}
+
+
+def deploy(operator: Operator, *items: dict[str, Any]) -> None:
+    document = {"apiVersion": "v1", "kind": "List", "items": items}
+    operator.kubectl("apply", "-f", "-", stdin=json.dumps(document).encode())
+
+
+def pods(operator: Operator, app: str) -> dict[str, Any]:
+    return {pod["metadata"]["name"]: pod for pod in operator.get("pods", "-l", f"app={app}")["items"]}
+
+
+def wait_ready(operator: Operator, app: str, count: int, restarts: int = 0) -> None:
+    def ready() -> bool:
+        statuses = [pod["status"].get("containerStatuses", [{}])[0] for pod in pods(operator, app).values()]
+        return sum(bool(each.get("ready")) and each["restartCount"] >= restarts for each in statuses) == count
+
+    operator.retry(f"{count} pods of {app} are ready", ready, 240)
+
+
+def power_on(operator: Operator) -> None:
+    for host in operator.hosts:
+        host.cut_power()  # as the UPS does; whatever was not written by now is lost
+    operator.lab.heal()
+    operator.lab.restore_power(wait=True)
+
+
+def stops(host: Host) -> dict[str, int]:
+    """Return when each step of stopping the pods first happened on a host, and start a new log."""
+    lines = host.run("sh", "-c", f"cat {LOG}; rm {LOG}").splitlines()
+    print(host.name, lines)
+    return {line.split()[1]: int(line.split()[0]) for line in lines}
+
+
+def is_healthy(operator: Operator) -> bool:
+    return operator.first.run_coded("kfctl", "status", check=False)[0] == 0
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab) -> Operator:
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1, with_vip=False)
+    operator.build_from_file()
+    everywhere = {"tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 60}
+    hook = {"preStop": {"exec": {"command": ["/bin/sh", "-c", NOTE.format("hook")]}}}
+    app = {
+        "containers": [container("app", STOP, lifecycle=hook)],
+        "initContainers": [container("sidecar", NOTE.format("sidecar"), restartPolicy="Always")],
+    }
+    storage = {
+        "containers": [container("storage", NOTE.format("critical"))],
+        "priorityClassName": "system-node-critical",
+    }
+    deploy(
+        operator, workload("DaemonSet", "app", app | everywhere), workload("DaemonSet", "storage", storage | everywhere)
+    )
+    wait_ready(operator, "app", 2)
+    wait_ready(operator, "storage", 2)
+    return operator
+
+
+def set_up_nut(host: Host) -> None:
+    """Follow the page, with a simulated UPS in place of the real one."""
+    packages = debian.with_dependencies(host.suite, ("nut-server", "nut-client"), host.read("/var/lib/dpkg/status"))
+    host.put(packages, "/root/debs")
+    host.run("sh", "-c", "DEBIAN_FRONTEND=noninteractive dpkg --force-unsafe-io -i /root/debs/*.deb", timeout=180)
+    found = re.findall(r'```ini title="(/etc/nut/\S+)"\n(.*?) *```', PAGE, re.DOTALL)
+    assert len(found) == 4
+    for path, text in found:
+        host.write(path, textwrap.dedent(text).replace("usbhid-ups", "dummy-ups").replace("= auto", "= ups.seq"))
+    set_ups(host, "OL", 1800)
+    (restart,) = re.findall(r"systemctl restart nut.*", PAGE)
+    host.run(*restart.split())
+
+
+def set_ups(host: Host, status: str, runtime_s: int) -> None:
+    host.write("/etc/nut/ups.seq", f"ups.status: {status}\nbattery.runtime: {runtime_s}\nTIMER 1\n")
+
+
+def ups_status(host: Host) -> set[str]:
+    return {*host.run("sh", "-c", "upsc ups ups.status 2>/dev/null").split()}
+
+
+def test_a_low_battery_stops_the_cluster_in_order_and_everything_returns(operator: Operator) -> None:
+    cp, worker = operator.hosts
+    set_up_nut(cp)
+    operator.retry("NUT reads the UPS", lambda: ups_status(cp) == {"OL"}, 60)
+    assert textwrap.indent(operator.kfctl("shutdown", "--deadline", "4m", "--dry-run"), "    ") in PAGE
+    before = {*pods(operator, "app")}
+    operator.kfctl("node", "pause", worker.name)
+
+    set_ups(cp, "OB", 1800)
+    operator.retry("the UPS is on battery", lambda: ups_status(cp) == {"OB"}, 60)
+    assert not cp.exists(COUNTDOWN)
+    set_ups(cp, "OB", 400)
+    operator.retry("the shutdown begins", lambda: worker.exists(COUNTDOWN), 90)
+    set_ups(cp, "OL", 1800)  # the mains return, which changes nothing
+    each(lambda host: host.wait_off(240), operator.hosts)
+
+    power_on(operator)
+    print(cp.run("journalctl", "--no-pager", "-u", "nut-monitor", "-n", "60"))
+    print(cp.run("journalctl", "--no-pager", "-u", "kubefort-agent", "--grep", "shut"))
+    on_cp, on_worker = stops(cp), stops(worker)
+    assert [*on_cp] == [*on_worker] == ["hook", "term", "done", "sidecar", "critical"]  # "done" needs the API server
+    assert on_cp["critical"] >= on_worker["done"]
+    wait_ready(operator, "app", 2, restarts=1)
+    assert {*pods(operator, "app")} == before
+    operator.kfctl("node", "unpause", worker.name)
+    operator.retry("the cluster is healthy", lambda: is_healthy(operator), 180)
+    assert "before-shutdown-" in operator.kfctl("etcd", "snapshot", "list")
+    assert not any(node["spec"].get("unschedulable") for node in operator.get("nodes")["items"])
+    assert not any(host.exists(COUNTDOWN) for host in operator.hosts)
+
+
+def test_hosts_keep_the_deadline_without_the_coordinator_and_without_their_agent(operator: Operator) -> None:
+    cp, worker = operator.hosts
+    restarts = min(pod["status"]["containerStatuses"][0]["restartCount"] for pod in pods(operator, "app").values())
+    with BackgroundCommand(cp, "kfctl", "shutdown", "--deadline=40s", "--yes") as command:
+        command.wait_for("Save and verify")
+        operator.lab.partition([worker], [cp])
+        worker.run("systemctl", "restart", "kubefort-agent")
+        cp.run("systemctl", "stop", "kubefort-agent")
+        output = command.succeed(60)
+    print(output)
+    assert "will power off by the deadline: cp1, w1" in output
+    each(lambda host: host.wait_off(30), operator.hosts)
+
+    power_on(operator)
+    print(worker.run("journalctl", "--no-pager", "-u", "kubefort-agent", "--grep", "shut|killed"))
+    assert {*stops(worker)} & {"term", "done", "critical"} == {"term", "critical"}  # the deadline cut the pod short
+    wait_ready(operator, "app", 2, restarts=restarts + 1)
+    operator.retry("the cluster is healthy", lambda: is_healthy(operator), 180)
+
+
+def test_pods_that_a_poweroff_ended_are_removed_only_if_they_were_replaced(operator: Operator) -> None:
+    pod = {"containers": [container("main", "true")], "nodeSelector": {"kubernetes.io/hostname": "w1"}}
+    kinds = {"web": "Deployment", "job": "Job", "bare": "Pod"}
+    never = {"restartPolicy": "Never"}
+    deploy(operator, *(workload(kind, name, pod | (never if kind == "Job" else {})) for name, kind in kinds.items()))
+    for name in kinds:
+        wait_ready(operator, name, 1)
+    (web,), (job,) = pods(operator, "web"), pods(operator, "job")
+
+    for host in reversed(operator.hosts):
+        if host is operator.first:
+            print(json.dumps([pods(operator, name)[each]["status"] for name, each in (("job", job), ("bare", "bare"))]))
+        host.run("systemd-run", "--on-active=1", "--timer-property=AccuracySec=1s", "systemctl", "poweroff")
+        host.wait_off(120)
+    power_on(operator)
+    wait_ready(operator, "web", 1)
+    checks.heartbeats(operator)
+    operator.retry("the replaced pod is gone", lambda: web not in pods(operator, "web"), 120)
+    print(operator.kubectl("get", "pods", "-A"), json.dumps(pods(operator, "bare")["bare"]["status"]))
+    assert (
+        pods(operator, "job")[job]["status"]["phase"] == pods(operator, "bare")["bare"]["status"]["phase"] == "Failed"
+    )
+    assert "ShutdownPodsDeleted" in operator.kfctl("events")
+    wait_ready(operator, "web", 1)
