@@ -19,11 +19,12 @@ from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
+from kubefort.model.cluster_shutdown import STEPS, Step
 from kubefort.model.health import HostHealth
 from kubefort.model.keys import SECRETS
 from kubefort.model.routes import RouteTable, RouteUpdate, decode_update, updated
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import CertificateState, Check, Facts, NodeStatus, RuntimeStatus
+from kubefort.model.status import CertificateState, Check, Facts, NodeStatus, RuntimeStatus, ShutdownStatus
 from kubefort.pki import identity
 from kubefort.pki.ca import key_id
 from kubefort.pki.identity import Identity
@@ -77,6 +78,8 @@ class Host:
     route_updates: list[RouteUpdate] = field(default_factory=list)
     secrets: dict[str, list[bytes]] | None = None  # name → every content that it had; None: the host fetches none
     specs: list[NodeSpec] = field(default_factory=list)
+    orders: list[fleet_pb2.ShutDown] = field(default_factory=list)
+    finishes: Step = "power-off"  # the last step of a shutdown that it gets through
     task: asyncio.Task[None] | None = None
 
     @property
@@ -192,6 +195,12 @@ class Host:
                 self.routes = updated(self.routes, self.route_updates[-1])
                 if self.reports:
                     await call.write(fleet_pb2.ConnectRequest(routes_applied=self.routes.version))
+                continue
+            if answer.HasField("shutdown"):
+                self.orders.append(answer.shutdown)
+                done = STEPS[min(STEPS.index(answer.shutdown.step), STEPS.index(self.finishes))]
+                status = NodeStatus(self.specs[-1].generation, True, self.facts, shutdown=ShutdownStatus(done))
+                await call.write(fleet_pb2.ConnectRequest(status=document.encode(status)))
                 continue
             if answer.HasField("checks"):
                 found = fleet_pb2.ReportChecksRequest(id=answer.checks.id, checks=document.encode(self.preflight))

@@ -141,6 +141,11 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         query = document.decode(request.query, fleet.HostQuery, "the query")
         return control_pb2.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
 
+    def ShutDownCluster(
+        self, request: pb.ShutDownClusterRequest, context: Any
+    ) -> AsyncIterator[pb.ShutDownClusterResponse]:
+        raise NotImplementedError  # tests/integration has kfctl shut a real coordinator down
+
     async def GetEtcdStatus(self, request: Any, context: Any) -> control_pb2.GetEtcdStatusResponse:
         await self._note("GetEtcdStatus", request, context)
         return control_pb2.GetEtcdStatusResponse(status=document.encode(self.etcd))

@@ -9,6 +9,7 @@ import platform
 import shutil
 import signal
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
@@ -17,9 +18,13 @@ import grpc
 import kubefort
 import msgspec
 import pytest
+from kfctl.actions import leaderless
+from kfctl.actions.shutdown import shut_down
+from kfctl.api import credentials
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
 from kubefort.model import document, reasons
+from kubefort.model.cluster_shutdown import STEPS, Countdown
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
 from kubefort.model.operation import (
@@ -94,7 +99,7 @@ class Replicated:
         return made
 
     def start(self) -> None:
-        self.election = LeaderElection(self.state, "127.0.0.1", self._make, self.config)
+        self.election = LeaderElection(self.state, "127.0.0.1", self._make, self.config, self.world.directory)
         self.task = asyncio.create_task(self.election.run())
 
     async def stop(self) -> None:
@@ -425,3 +430,36 @@ async def test_a_leader_that_stops_with_its_host_stores_the_shutdown(
         await cluster.stop()
         follower.step()
         assert Records(follower.store).require_host("cp-1").power.announced == "shutdown"
+
+
+async def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(cluster: Replicated) -> None:
+    await cluster.stop()
+    countdown = Countdown(3600.0, time.monotonic() + 3600.0, "critical-pods")
+    files.write(cluster.world.directory / paths.COUNTDOWN.name, document.encode(countdown))
+    cluster.start()
+    coordinator = await cluster.wait(lambda each: each.shutdown.state and each.shutdown.state.status == "succeeded")
+    assert all([each.step for each in host.orders] == [*STEPS[2:]] for host in cluster.world.hosts)
+    assert not coordinator.records.snapshots()
+
+
+async def test_without_quorum_a_replica_serves_the_shutdown_and_nothing_else(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_quorum(replica: Replica) -> bool:
+        raise Unavailable("etcd has no quorum")
+
+    await cluster.stop()
+    world, specs = cluster.world, [len(host.specs) for host in cluster.world.hosts]
+    monkeypatch.setattr(Replica, "step", no_quorum)
+    monkeypatch.setattr(paths, "SHUTDOWN_REQUEST", world.directory / paths.SHUTDOWN_REQUEST.name)
+    monkeypatch.setattr(leaderless, "is_replica", lambda: True)
+    monkeypatch.setattr(leaderless, "ELECTION_S", 0.0)
+    credentials.save(world.directory / "kfctl.json", credentials.admitted(world.fleet_address, world.operator))
+    stored = files.sha256(cluster.state / paths.REPLICA.name)
+    cluster.start()
+    await within(LONG, shut_down(world.directory / "kfctl.json", 3600.0, "json"))
+    assert all([*dict.fromkeys(each.step for each in host.orders)] == [*STEPS] for host in world.hosts)
+    with pytest.raises(grpc.aio.AioRpcError):
+        await cluster.running.start("etcd-snapshot", SnapshotArguments())
+    assert [len(host.specs) for host in world.hosts] == specs
+    assert files.sha256(cluster.state / paths.REPLICA.name) == stored
