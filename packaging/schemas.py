@@ -22,6 +22,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.model import vip, vip_services
 from kubefort.model.access import AuditEntry
 from kubefort.model.bundle import Manifest
+from kubefort.model.cluster_shutdown import Countdown
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.fleet import HostQuery
@@ -97,6 +98,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,
     "files/disk-record": disks.Record,
+    "files/agent-shutdown": Countdown,
     "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
     "files/agent-edit": edits.Record,

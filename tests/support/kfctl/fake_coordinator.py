@@ -142,8 +142,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         return control_pb2.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
 
     def ShutDownCluster(
-        self, request: pb.ShutDownClusterRequest, context: Any
-    ) -> AsyncIterator[pb.ShutDownClusterResponse]:
+        self, request: control_pb2.ShutDownClusterRequest, context: Any
+    ) -> AsyncIterator[control_pb2.ShutDownClusterResponse]:
         raise NotImplementedError  # tests/integration has kfctl shut a real coordinator down
 
     async def GetEtcdStatus(self, request: Any, context: Any) -> control_pb2.GetEtcdStatusResponse:

@@ -197,7 +197,10 @@ async def test_a_dry_run_and_an_invalid_deadline_begin_nothing(
 ) -> None:
     await action.preview(config_for(world, world.operator), 240.0, "text")
     steps = capsys.readouterr().out.partition("Dry run.")[2]
-    assert "Dry run" + textwrap.indent("." + steps, "    ").lstrip() + "    ```" in (REPOSITORY / "docs/tasks/shutdown.md").read_text()
+    assert (
+        "Dry run" + textwrap.indent("." + steps, "    ").lstrip() + "    ```"
+        in (REPOSITORY / "docs/tasks/shutdown.md").read_text()
+    )
     async with world.control() as stub:
         for seconds, left_s in ((0.0, 0.0), (float("nan"), 1.0), (60.0, 61.0), (60.0, -1.0), (1e9, 60.0)):
             call = stub.ShutDownCluster(control_pb2.ShutDownClusterRequest(seconds=seconds, left_s=left_s))
