@@ -163,7 +163,7 @@ class ClusterShutdown:
         await self._stop_pods(lambda pod: not self._is_component(pod, (*SERVERS, *ETCD)), limit)
 
     async def _stop_etcd(self, limit: float) -> None:
-        """Stop etcd, and let a package update finish. Report first: nobody may be listening afterwards."""
+        """Stop etcd, and let a package update finish. Report first: the coordinator may stop with etcd."""
         self._report.shutdown(ShutdownStatus("power-off", tuple(self._warnings[:MAX_WARNINGS])))
         await asyncio.sleep(min(REPORT_S, (limit - time.monotonic()) / 2))
         await self._stop_components(ETCD, limit)

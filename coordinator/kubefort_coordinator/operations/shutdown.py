@@ -131,7 +131,7 @@ def plan(coordinator: Coordinator, countdown: Countdown) -> OperationState:
         for each in coordinator.records.operations()
         if each.state.status == "running"
     ]
-    if absent := [name for name in hosts if sessions.disconnected_for(name) > _patience(coordinator)]:
+    if absent := [name for name in hosts if sessions.disconnected_for(name) > _answer_timeout(coordinator)]:
         warnings.append(f"not connected, and not stopped unless that changes: {format_names(absent)}")
     title, now = "Shut down the cluster", coordinator.clock()
     return OperationState("shutdown", "shutdown", title, "running", phases, now, warnings=tuple(first_lines(warnings)))
@@ -220,7 +220,7 @@ def _requested(countdown: Countdown) -> float:
     return countdown.deadline - countdown.total_s
 
 
-def _patience(coordinator: Coordinator) -> float:
+def _answer_timeout(coordinator: Coordinator) -> float:
     return LEADERLESS_ANSWER_S if coordinator.shutdown.leaderless else ANSWER_S
 
 
@@ -235,13 +235,13 @@ def _behind(coordinator: Coordinator, step: Step) -> list[str]:
     A host that has heard of the shutdown counts even if it is silent now. It follows the schedule, and its
     applications may need the others.
     """
-    sessions, patience, countdown = coordinator.sessions, _patience(coordinator), coordinator.shutdown.countdown
+    sessions, timeout, countdown = coordinator.sessions, _answer_timeout(coordinator), coordinator.shutdown.countdown
     elapsed = coordinator.monotonic() - _requested(countdown) if countdown else 0.0
 
     def is_behind(name: str) -> bool:
         if (progress := _progress(coordinator, name)) is not None:
             return not has_reached(progress.done, step)
-        return (elapsed if sessions.session(name).connections else sessions.disconnected_for(name)) < patience
+        return (elapsed if sessions.session(name).connections else sessions.disconnected_for(name)) < timeout
 
     return [each.name for each in coordinator.records.hosts() if is_behind(each.name)]
 

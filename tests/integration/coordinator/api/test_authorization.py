@@ -88,6 +88,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("ControlService/RevokeHost", control_pb2.RevokeHostRequest(name="spare"), WRITERS),
         ("ControlService/PauseHost", control_pb2.PauseHostRequest(name="cp-1"), OPERATOR),
         ("ControlService/GetPower", control_pb2.GetPowerRequest(name="?"), OPERATOR),
+        ("ControlService/ShutDownCluster", control_pb2.ShutDownClusterRequest(seconds=60, dry_run=True), OPERATOR),
         ("ControlService/IssueKubeconfig", control_pb2.IssueKubeconfigRequest(csr=request), OPERATOR),
         ("ControlService/GetClusterFile", control_pb2.GetClusterFileRequest(), OPERATOR),
         ("ControlService/StoreFile", control_pb2.StoreFileRequest(dry_run=True), OPERATOR),
