@@ -36,7 +36,7 @@ from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
 from kubefort.model.support import SupportPart
-from kubefort_agent.host import edits
+from kubefort_agent.host import edits, pod_stop
 from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
 from kubefort_agent.service.pace import SavedPace
@@ -99,6 +99,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/agent-config": AgentConfig,
     "files/disk-record": disks.Record,
     "files/agent-shutdown": Countdown,
+    "files/agent-shutdown-pods": dict[str, pod_stop.StopOrder],
     "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
     "files/agent-edit": edits.Record,

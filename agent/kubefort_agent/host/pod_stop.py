@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from kubefort.model.document import Object
+from kubefort.model.document import Document, Object
 from kubefort.system import log
 
 if TYPE_CHECKING:
@@ -33,6 +33,19 @@ MIN_GRACE_S = 2.0
 CALL_S = 5.0
 
 _log = log.get("shutdown")
+
+
+class StopOrder(Document, frozen=True):
+    """What containerd does not know about a pod: whether it is critical, and its sidecars, first started first."""
+
+    critical: bool = False
+    sidecars: tuple[str, ...] = ()
+
+
+def stop_order(spec: Object) -> StopOrder:
+    """Return the order for a PodSpec."""
+    sidecars = (each["name"] for each in spec.get("initContainers", ()) if each.get("restartPolicy") == "Always")
+    return StopOrder(spec.get("priority", 0) >= CRITICAL_PRIORITY, tuple(sidecars))
 
 
 @dataclass(frozen=True)
@@ -58,38 +71,38 @@ class Pod:
     sidecars: tuple[Container, ...] = ()
 
 
-async def running(runtime: RuntimeServiceAsyncStub, specs: Mapping[str, Object]) -> list[Pod]:
-    """Return the pods that have a running container. See `pods_of` for `specs`."""
+async def running(runtime: RuntimeServiceAsyncStub, orders: Mapping[str, StopOrder]) -> list[Pod]:
+    """Return the pods that have a running container. See `pods_of` for `orders`."""
     from kubefort.cri import api_pb2
 
     listed = await runtime.ListContainers(api_pb2.ListContainersRequest(), timeout=CALL_S)
-    return pods_of((each for each in listed.containers if each.state == api_pb2.CONTAINER_RUNNING), specs)
+    return pods_of((each for each in listed.containers if each.state == api_pb2.CONTAINER_RUNNING), orders)
 
 
-def pods_of(containers: Iterable[api_pb2.Container], specs: Mapping[str, Object]) -> list[Pod]:
+def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOrder]) -> list[Pod]:
     """Group the kubelet's containers by pod, and ignore all others.
 
-    `specs` maps UIDs to PodSpecs. A pod without one has no sidecars, and is critical if it is in kube-system.
+    `orders` is by UID. A pod without one has no sidecars, and is critical if it is in kube-system.
     """
     by_uid: dict[str, list[api_pb2.Container]] = {}
     for each in containers:
         if uid := each.labels.get("io.kubernetes.pod.uid"):
             by_uid.setdefault(uid, []).append(each)
-    return [_pod(found, specs.get(uid)) for uid, found in by_uid.items()]
+    return [_pod(found, orders.get(uid)) for uid, found in by_uid.items()]
 
 
-def _pod(found: Sequence[api_pb2.Container], spec: Object | None) -> Pod:
+def _pod(found: Sequence[api_pb2.Container], order: StopOrder | None) -> Pod:
     labels, containers = found[0].labels, [*map(_container, found)]
     namespace = labels.get("io.kubernetes.pod.namespace", "")
     grace = found[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
-    sidecars = [each["name"] for each in (spec or {}).get("initContainers", ()) if each.get("restartPolicy")]
+    order = order or StopOrder(critical=namespace == "kube-system")
     return Pod(
         namespace,
         labels.get("io.kubernetes.pod.name", ""),
-        namespace == "kube-system" if spec is None else spec.get("priority", 0) >= CRITICAL_PRIORITY,
+        order.critical,
         float(grace) if grace.isdecimal() else DEFAULT_GRACE_S,
-        tuple(each for each in containers if each.name not in sidecars),
-        tuple(each for name in reversed(sidecars) for each in containers if each.name == name),
+        tuple(each for each in containers if each.name not in order.sidecars),
+        tuple(each for name in reversed(order.sidecars) for each in containers if each.name == name),
     )
 
 

@@ -18,7 +18,7 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS, unit_name
 from kubefort.model import cluster_shutdown
 from kubefort.model.cluster_shutdown import STEPS, Countdown, Step, has_reached
-from kubefort.model.document import Object, encode
+from kubefort.model.document import decode, encode
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, ShutdownStatus
 from kubefort.system import files, log, paths
@@ -34,6 +34,7 @@ from kubefort_agent.service import kubelet_api
 
 SERVERS = (*CONTROL_PLANE_COMPONENTS[1:], *BALANCERS)
 ETCD = CONTROL_PLANE_COMPONENTS[:1]
+STOP_ORDERS = paths.RUN / "shutdown-pods.json"
 KUBELET_STOP_S = 3.0
 OVERRUN_S = 1.0
 """Seconds after its limit at which a step is abandoned. Its containers are killed at the limit."""
@@ -52,7 +53,7 @@ class ClusterShutdown:
         self._host, self._report, self._spec = host, report, spec
         self._countdown = cluster_shutdown.load(host.path(paths.COUNTDOWN))
         self._begun, self._ordered, self._hurried = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._pod_specs: dict[str, Object] = {}
+        self._orders: dict[str, pod_stop.StopOrder] = {}
         self._warnings: list[str] = []
         if self._countdown is not None:
             self._begun.set()
@@ -97,7 +98,7 @@ class ClusterShutdown:
 
     async def _take_steps(self, countdown: Countdown) -> None:
         actions: dict[Step, Callable[[float], Awaitable[None]]] = {
-            "prepare": self._read_pod_specs,
+            "prepare": self._read_stop_orders,
             "applications": self._stop_applications,
             "critical-pods": self._stop_critical_pods,
             "control-plane": partial(self._stop_components, SERVERS),
@@ -141,12 +142,16 @@ class ClusterShutdown:
         _log.warning(message)
         self._warnings.append(message)
 
-    async def _read_pod_specs(self, limit: float) -> None:
-        """Learn the priorities and sidecars of the pods, which containerd does not know, if the API server answers."""
-        if (spec := self._spec()) is not None and spec.reaches("node"):
+    async def _read_stop_orders(self, limit: float) -> None:
+        """Ask the API server about the pods. Keep the answer for a restarted agent, which may no longer get one."""
+        spec, saved = self._spec(), self._host.path(STOP_ORDERS)
+        if saved.exists():
+            self._orders = decode(saved.read_bytes(), dict[str, pod_stop.StopOrder], str(STOP_ORDERS))
+        elif spec is not None and spec.reaches("node"):
             path = f"/api/v1/pods?fieldSelector=spec.nodeName%3D{spec.node.name}&resourceVersion=0"
-            listed = await kubelet_api.read(self._host, spec, path, MAX_PODS_BYTES)
-            self._pod_specs = {pod["metadata"]["uid"]: pod["spec"] for pod in listed.get("items") or ()}
+            pods = (await kubelet_api.read(self._host, spec, path, MAX_PODS_BYTES)).get("items") or ()
+            self._orders = {pod["metadata"]["uid"]: pod_stop.stop_order(pod["spec"]) for pod in pods}
+            files.write(saved, encode(self._orders))
 
     async def _stop_applications(self, limit: float) -> None:
         if not self._has_pods():
@@ -191,7 +196,7 @@ class ClusterShutdown:
                 if await pod_stop.stop(runtime, pod, limit, spec.node.address):
                     self._warn(f"killed pod {pod.namespace}/{pod.name} before its grace period of {pod.grace_s:g} s")
 
-            await _all([*map(stop, filter(chosen, await pod_stop.running(runtime, self._pod_specs)))])
+            await _all([*map(stop, filter(chosen, await pod_stop.running(runtime, self._orders)))])
 
     def _has_pods(self) -> bool:
         spec = self._spec()

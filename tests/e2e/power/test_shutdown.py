@@ -74,7 +74,7 @@ def power_on(operator: Operator) -> None:
 
 
 def stops(host: Host) -> dict[str, int]:
-    """Return when each step of stopping the pods first happened on a host, and start a new log."""
+    """Return when each step of stopping the pods last happened on a host, and start a new log."""
     lines = host.run("sh", "-c", f"cat {LOG}; rm {LOG}").splitlines()
     print(host.name, lines)
     return {line.split()[1]: int(line.split()[0]) for line in lines}
@@ -112,10 +112,10 @@ def set_up_nut(host: Host) -> None:
     host.put(packages, "/root/debs")
     host.run("sh", "-c", "DEBIAN_FRONTEND=noninteractive dpkg --force-unsafe-io -i /root/debs/*.deb", timeout=180)
     found = re.findall(r'```ini title="(/etc/nut/\S+)"\n(.*?) *```', PAGE, re.DOTALL)
-    assert len(found) == 4
+    assert len(found) == 5
+    set_ups(host, "OL", 1800)
     for path, text in found:
         host.write(path, textwrap.dedent(text).replace("usbhid-ups", "dummy-ups").replace("= auto", "= ups.seq"))
-    set_ups(host, "OL", 1800)
     (restart,) = re.findall(r"systemctl restart nut.*", PAGE)
     host.run(*restart.split())
 
@@ -125,7 +125,7 @@ def set_ups(host: Host, status: str, runtime_s: int) -> None:
 
 
 def ups_status(host: Host) -> set[str]:
-    return {*host.run("sh", "-c", "upsc ups ups.status 2>/dev/null").split()}
+    return {*host.run("sh", "-c", "upsc ups@127.0.0.1 ups.status 2>/dev/null").split()}
 
 
 def test_a_low_battery_stops_the_cluster_in_order_and_everything_returns(operator: Operator) -> None:
@@ -145,8 +145,7 @@ def test_a_low_battery_stops_the_cluster_in_order_and_everything_returns(operato
     each(lambda host: host.wait_off(240), operator.hosts)
 
     power_on(operator)
-    print(cp.run("journalctl", "--no-pager", "-u", "nut-monitor", "-n", "60"))
-    print(cp.run("journalctl", "--no-pager", "-u", "kubefort-agent", "--grep", "shut"))
+    print(cp.run("journalctl", "--no-pager", "--unit=nut-monitor", "--lines=60"))
     on_cp, on_worker = stops(cp), stops(worker)
     assert [*on_cp] == [*on_worker] == ["hook", "term", "done", "sidecar", "critical"]  # "done" needs the API server
     assert on_cp["critical"] >= on_worker["done"]
@@ -173,8 +172,9 @@ def test_hosts_keep_the_deadline_without_the_coordinator_and_without_their_agent
     each(lambda host: host.wait_off(30), operator.hosts)
 
     power_on(operator)
-    print(worker.run("journalctl", "--no-pager", "-u", "kubefort-agent", "--grep", "shut|killed"))
-    assert {*stops(worker)} & {"term", "done", "critical"} == {"term", "critical"}  # the deadline cut the pod short
+    on_worker = stops(worker)
+    assert "done" not in on_worker  # the deadline cut the application short
+    assert on_worker["critical"] > on_worker["term"]
     wait_ready(operator, "app", 2, restarts=restarts + 1)
     operator.retry("the cluster is healthy", lambda: is_healthy(operator), 180)
 
@@ -188,18 +188,16 @@ def test_pods_that_a_poweroff_ended_are_removed_only_if_they_were_replaced(opera
         wait_ready(operator, name, 1)
     (web,), (job,) = pods(operator, "web"), pods(operator, "job")
 
+    operator.first.run("systemctl", "stop", "kubefort-coordinator")  # or it would delete the pod before its host is off
     for host in reversed(operator.hosts):
-        if host is operator.first:
-            print(json.dumps([pods(operator, name)[each]["status"] for name, each in (("job", job), ("bare", "bare"))]))
         host.run("systemd-run", "--on-active=1", "--timer-property=AccuracySec=1s", "systemctl", "poweroff")
         host.wait_off(120)
     power_on(operator)
     wait_ready(operator, "web", 1)
     blackout.heartbeats(operator)
     operator.retry("the replaced pod is gone", lambda: web not in pods(operator, "web"), 120)
-    print(operator.kubectl("get", "pods", "-A"), json.dumps(pods(operator, "bare")["bare"]["status"]))
     assert (
         pods(operator, "job")[job]["status"]["phase"] == pods(operator, "bare")["bare"]["status"]["phase"] == "Failed"
     )
-    assert "ShutdownPodsDeleted" in operator.kfctl("events")
+    assert "ShutdownPodsDeleted" in operator.first.run("kfctl", "events")
     wait_ready(operator, "web", 1)

@@ -17,6 +17,7 @@ from kubefort.errors import Unavailable
 from kubefort.model import cluster_shutdown
 from kubefort.model.cluster_shutdown import STEPS, Countdown
 from kubefort.model.document import encode
+from kubefort.model.status import ShutdownStatus
 from kubefort.system import files, paths
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ShutDown
@@ -149,6 +150,19 @@ async def test_a_restarted_agent_that_hears_nothing_powers_off_although_steps_ha
     assert report._shutdown is not None
     assert len(report._shutdown.warnings) >= 3
     assert set(runtime.timeouts.values()) <= {0}
+
+
+async def test_a_restarted_agent_keeps_the_order_of_the_pods_without_the_api_server(
+    host: Host, runtime: Runtime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with agent(host) as (shutdown, _):
+        shutdown.order(ShutDown(total_s=3600, left_s=3600, step="prepare"))
+        await within(60, until(host.path(service.STOP_ORDERS).exists))
+    monkeypatch.delattr(kubelet_api, "read")
+    async with agent(host) as (shutdown, report):
+        shutdown.order(ShutDown(total_s=3600, left_s=3600, step="applications"))
+        await within(60, until(lambda: report._shutdown == ShutdownStatus("applications")))
+    assert runtime.log == ["pg_ctl stop", "postgres", "proxy"]
 
 
 async def test_an_earlier_deadline_cuts_a_running_step_short(
