@@ -25,7 +25,10 @@ async def runtime(root: Path) -> AsyncIterator[RuntimeServiceAsyncStub]:
     from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
 
     socket = root / locations(root).socket.lstrip("/")
-    options = (("grpc.max_receive_message_length", MAX_RESPONSE_BYTES), ("grpc.default_authority", "localhost"))
+    options = (
+        ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
+        ("grpc.default_authority", "localhost"),  # glossary: allow
+    )
     async with grpc.aio.insecure_channel(f"unix:{socket}", options) as channel:
         try:
             yield RuntimeServiceStub(channel)

@@ -45,6 +45,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import scheduler
 from kubefort_coordinator.daemon import leadership
 from kubefort_coordinator.daemon.leadership import LeaderElection
+from kubefort_coordinator.daemon.lost_quorum import LostQuorum
 from kubefort_coordinator.daemon.replica import Replica
 from kubefort_coordinator.main import list_snapshots
 from kubefort_coordinator.operations.etcd import restore
@@ -432,7 +433,9 @@ async def test_a_leader_that_stops_with_its_host_stores_the_shutdown(
         assert Records(follower.store).require_host("cp-1").power.announced == "shutdown"
 
 
-async def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(cluster: Replicated) -> None:
+async def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await cluster.stop()
     countdown = Countdown(3600.0, time.monotonic() + 3600.0, "critical-pods")
     files.write(cluster.world.directory / paths.COUNTDOWN.name, document.encode(countdown))
@@ -440,6 +443,19 @@ async def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(cl
     coordinator = await cluster.wait(lambda each: each.shutdown.state and each.shutdown.state.status == "succeeded")
     assert all([each.step for each in host.orders] == [*STEPS[2:]] for host in cluster.world.hosts)
     assert not coordinator.records.snapshots()
+
+    attempts, power_ons = list[Replica](), list[object]()
+
+    def no_quorum(replica: Replica) -> bool:
+        attempts.append(replica)
+        raise Unavailable("etcd has stopped")
+
+    await cluster.stop()
+    monkeypatch.setattr(Replica, "step", no_quorum)
+    monkeypatch.setattr(LostQuorum, "power_on_if_due", lambda *_: asyncio.to_thread(power_ons.append, None))
+    cluster.start()
+    await within(LONG, until(lambda: len(attempts) > 1))
+    assert not power_ons
 
 
 async def test_without_quorum_a_replica_serves_the_shutdown_and_nothing_else(

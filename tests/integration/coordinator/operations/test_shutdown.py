@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import textwrap
+from functools import partial
 from pathlib import Path
 
 import grpc
@@ -22,6 +23,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.cluster import snapshots
+from kubefort_coordinator.daemon import server
 from kubefort_coordinator.operations import shutdown
 from kubefort_coordinator.state import retention
 
@@ -190,6 +192,24 @@ async def test_only_an_admin_may_shut_down(world: World, role: OperatorRole) -> 
     with pytest.raises(Refused):
         await within(LONG, action.shut_down(config, DEADLINE_S, "json"))
     assert world.coordinator.shutdown.countdown is None
+
+
+async def test_no_controller_acts_during_a_shutdown(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    acting = set[str]()
+
+    async def act(name: str, *_: object) -> None:
+        acting.add(name)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            acting.remove(name)
+
+    for name in server.CONTROLLERS:
+        monkeypatch.setitem(server.CONTROLLERS, name, partial(act, name))
+        world.server.start_controller(name)
+    await world.until(lambda: acting >= {"power", "scheduler"})
+    await within(LONG, action.shut_down(config_for(world, world.operator), DEADLINE_S, "json"))
+    assert not acting
 
 
 async def test_a_dry_run_and_an_invalid_deadline_begin_nothing(

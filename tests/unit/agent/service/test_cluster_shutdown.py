@@ -114,7 +114,7 @@ async def powers_off(binaries: FakeBinaries) -> None:
 
 
 async def test_each_order_stops_one_more_group(host: Host, runtime: Runtime, binaries: FakeBinaries) -> None:
-    expected = ([], ["pg_ctl stop", "postgres", "proxy"], ["osd"], ["kube-apiserver"], ["etcd"])
+    expected: tuple[list[str], ...] = ([], ["pg_ctl stop", "postgres", "proxy"], ["osd"], ["kube-apiserver"], ["etcd"])
     async with agent(host) as (shutdown, report):
         reconciler = asyncio.create_task(asyncio.sleep(3600))
         managing = asyncio.create_task(shutdown.ending(within(3600, reconciler)))
