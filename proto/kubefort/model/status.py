@@ -7,8 +7,8 @@ import ipaddress
 from typing import Annotated, Literal
 
 from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address, is_network
-from kubefort.model.disks import MissingData
 from kubefort.model.cluster_shutdown import Step
+from kubefort.model.disks import MissingData
 from kubefort.model.document import Document
 from kubefort.model.service_addresses import MAX_POOL
 from kubefort.model.text import printable_lines
