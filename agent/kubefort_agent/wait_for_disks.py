@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from kubefort.disks import WAITING, Directory, Disks, etcd_can_found, etcd_has_data
+from kubefort.disks import WAITING, Directory, Disks, etcd_would_found
 from kubefort.system import paths
 
 TIMEOUT_S = 60.0
@@ -35,8 +35,7 @@ def _blocker(user: str, root: Path) -> str:
     needed = [each for each in disks.recorded() if user in each.users]
     if missing := disks.missing(needed):
         return "; ".join(each.summary for each in missing.values())
-    runs_etcd = user == "kubelet" and any(each.name == "etcd" for each in needed)
-    if runs_etcd and not etcd_has_data(root) and etcd_can_found(root):
+    if user == "kubelet" and etcd_would_found(root):
         return f"{paths.ETCD_DATA} has no data, and kubeadm's manifest would found a new cluster"
     return ""
 

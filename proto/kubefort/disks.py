@@ -37,6 +37,7 @@ _CONTENT = {
     "kubernetes": "pki/ca.crt",
     "kubelet": "config.yaml",
     "containerd": "io.containerd.metadata.v1.bolt/meta.db",
+    "docker": "containers",
     "etcd": _ETCD_MARKER,  # not the log: an etcd that restarts after a disk was unmounted writes a new one
 }
 """Name → a file that shows the data if the marker was left behind, as by `mv DIRECTORY/* ELSEWHERE`."""
@@ -169,11 +170,16 @@ def etcd_has_data(root: Path) -> bool:
 
 
 def etcd_can_found(root: Path) -> bool:
-    """Return whether etcd's manifest founds a cluster if there is no data, as kubeadm's does on its first host."""
+    """Return whether this host's member has a manifest that founds a cluster, as on kubeadm's first host."""
     try:
-        return b"initial-cluster-state=existing" not in (root / MANIFESTS.relative_to("/") / "etcd.yaml").read_bytes()
+        manifest = (root / MANIFESTS.relative_to("/") / "etcd.yaml").read_bytes()
     except OSError:
         return False
+    return b"initial-cluster-state=existing" not in manifest and "etcd" in Disks(root).records
+
+
+def etcd_would_found(root: Path) -> bool:
+    return not etcd_has_data(root) and etcd_can_found(root)
 
 
 def guard(user: str) -> str:

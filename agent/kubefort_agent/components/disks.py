@@ -18,7 +18,7 @@ from kubefort_agent.resources.unit import DropIn
 _STARTS_ETCD = {"static-pod": "kubelet", "docker": "docker", "systemd": "etcd"}
 
 
-def directories(spec: NodeSpec, containerd_root: str) -> Iterator[Directory]:
+def directories(spec: NodeSpec, containerd_root: Path, docker_root: Path) -> Iterator[Directory]:
     """Yield the host's directories. The kubelet and Docker create what a container mounts, so they wait for it."""
     docker = ("docker",) if _uses_docker(spec) else ()
     yield Directory("config", paths.CONFIG, ("agent", "coordinator", "kubelet", *docker))
@@ -26,7 +26,9 @@ def directories(spec: NodeSpec, containerd_root: str) -> Iterator[Directory]:
     yield Directory("binaries", BINARIES.parent)
     yield Directory("kubernetes", paths.KUBERNETES, ("kubelet", *docker))
     yield Directory("kubelet", paths.KUBELET, ("kubelet",))
-    yield Directory("containerd", Path(containerd_root), ("containerd",))
+    yield Directory("containerd", containerd_root, ("containerd",))
+    if docker:
+        yield Directory("docker", docker_root, docker)
     if spec.is_control_plane and not spec.cluster.external_etcd:
         yield Directory("etcd", paths.ETCD_DATA, (_STARTS_ETCD[spec.cluster.component("etcd").run_mode],))
 

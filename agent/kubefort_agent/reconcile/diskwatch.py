@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.disks import Disks, etcd_can_found
+from kubefort.disks import etcd_can_found
 from kubefort.model import etcd_copies
 from kubefort.model.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET
@@ -102,8 +102,7 @@ class DiskWatch:
                 )
             ),
         )
-        founder = "etcd" in Disks(self._root).records and etcd_can_found(self._root)
-        self._report.warn("etcd founder", (_FOUNDER,) if founder else ())
+        self._report.warn("etcd founder", (_FOUNDER,) if etcd_can_found(self._root) else ())
         kept = etcdcopies.copies(self._root / ETCD_DATA.relative_to("/"))
         self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from pathlib import Path
 
 import msgspec
 from kubefort.disks import Directory, Disks
@@ -12,7 +13,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.system import log
 
 from kubefort_agent.components.disks import directories
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, docker_damage
 from kubefort_agent.host.containerd_config import locations
 from kubefort_agent.reconcile.ledger import Ledger
 from kubefort_agent.reconcile.report import Report
@@ -30,7 +31,8 @@ class DataGate:
         self.lacks_own_state = False
 
     def _wanted(self, spec: NodeSpec) -> list[Directory]:
-        return [*directories(spec, locations(self._host.root).root)] if spec.reaches("prepared") else []
+        roots = Path(locations(self._host.root).root), docker_damage.home(self._host)
+        return [*directories(spec, *roots)] if spec.reaches("prepared") else []
 
     async def check(self, spec: NodeSpec) -> tuple[MissingData, ...]:
         """Report the missing data that the operator has not accepted, and return what the reconciler must wait for."""

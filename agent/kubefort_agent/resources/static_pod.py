@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from kubefort.disks import etcd_can_found, etcd_has_data
+from kubefort.disks import etcd_would_found
 from kubefort.model import reasons
 from kubefort.system import files
 from kubefort.system.paths import MANIFESTS
@@ -60,7 +60,7 @@ class StaticPod(Resource):
             summary = f"{self.path}: differs from Kubefort's manifest, so the pod will be restarted"
             return (summary, *text_difference(self.path, essence(existing), essence(manifest)))
         if self.adopts and started_with(host, self.path.name) == self._adoption_digest(host):
-            founds = self.name == "etcd" and etcd_can_found(host.root) and not etcd_has_data(host.root)
+            founds = self.name == "etcd" and etcd_would_found(host.root)
             return (f"{self.path}: would found a new cluster",) if founds else ()
         found = difference(host.path(self.path), self.path, manifest, 0o600)
         if not found and staticpods.is_blocked(host, self.name, self.data):

@@ -124,7 +124,7 @@ def test_every_service_that_must_wait_has_the_check_in_its_unit(mode: RunMode) -
     for each in found:
         if isinstance(each, File) and each.path.name == "kubefort-disks.conf":
             units[Path(each.path.parent.name).stem] = each.content.decode()
-    users = {user for each in directories(spec, "/var/lib/containerd") for user in each.users}
+    users = {user for each in directories(spec, Path("/a"), Path("/b")) for user in each.users}
     for user in users - {"agent", "coordinator"}:
         assert f"wait-for-disks {user};" in units[f"{user}.service"]
     assert {"static-pod": "kubelet", "systemd": "etcd"}.get(mode, mode) in users
