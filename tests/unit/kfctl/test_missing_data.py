@@ -1,4 +1,4 @@
-"""On a host whose own state is missing, kfctl names the mount without a coordinator and starts nothing anew."""
+"""On a host whose own state is missing, kfctl names the mount without a coordinator and sets nothing up."""
 
 from __future__ import annotations
 
