@@ -1,4 +1,4 @@
-"""kfctl accept-data: go on with a replaced disk."""
+"""kfctl accept-data: go on with a replaced disk, or with the older data that etcd has come back with."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating,
 
 
 @click.command()
-@click.argument("host")
+@click.argument("host", required=False)
+@click.option("--etcd", is_flag=True, help="Accept the older or other data that etcd as a whole has now.")
 @timeout_option("10m")
 @mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
-def command(context: click.Context, host: str, timeout: float, yes: bool, dry_run: bool, output: Output) -> None:
+def command(
+    context: click.Context, host: str | None, etcd: bool, timeout: float, yes: bool, dry_run: bool, output: Output
+) -> None:
     """Accept that data is lost, and go on without it.
 
     While a disk that held the data of etcd, the kubelet, containerd or Kubefort is missing, the services that use it
@@ -24,14 +27,27 @@ def command(context: click.Context, host: str, timeout: float, yes: bool, dry_ru
 
     If the agent or the coordinator is waiting too, run the command as root on HOST.
 
+    If `kfctl doctor` says that etcd has gone back to older data, or has another cluster's, pass --etcd instead of HOST.
+    The kubelets restart, and new snapshots of that data expire the earlier ones.
+
     \b
     Examples:
       # Show what is missing on cp2
       kfctl accept-data cp2 --dry-run
       # Go on with the new disk of cp2
       kfctl accept-data cp2
+      # Keep the data that etcd has now
+      kfctl accept-data --etcd
     """
-    from kfctl.actions.accept_data import accept_disks
+    if etcd == bool(host):
+        raise click.UsageError("specify either HOST or --etcd")
+    from kubefort.model.etcd_operation import AcceptEtcdDataArguments
 
-    ask = None if yes or dry_run else confirm
-    run(accept_disks(config_of(context), host, timeout, dry_run, output, ask))
+    from kfctl.actions.accept_data import accept_disks
+    from kfctl.actions.operation import perform
+
+    config, ask = config_of(context), None if yes or dry_run else confirm
+    if host:
+        run(accept_disks(config, host, timeout, dry_run, output, ask))
+    else:
+        run(perform(config, "accept-etcd-data", AcceptEtcdDataArguments(), timeout, dry_run, output, ask))
