@@ -150,7 +150,7 @@ class Containerd:
     async def read_databases(self, snapshot: str = "") -> None:
         """Have containerd read its records, and that of the snapshot with this key. Raises CommandFailed."""
         for kind in ("images", "containers", "snapshots"):
-            await self._ctr("--connect-timeout=2s", kind, "ls")
+            await self._ctr("--connect-timeout=5s", kind, "ls")
         if snapshot:
             await self._ctr("snapshots", "info", snapshot)
 

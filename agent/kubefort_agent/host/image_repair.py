@@ -28,12 +28,14 @@ from kubefort.model.text import abridged, quoted
 from kubefort_agent.host import bolt
 from kubefort_agent.host.aside import Rebuildable
 from kubefort_agent.host.containerd import NAMESPACE, full_reference
-from kubefort_agent.host.containerd_store import Store
+from kubefort_agent.host.containerd_store import Snapshot, Store
 from kubefort_agent.host.host import Host
 from kubefort_agent.host.layers import Comparer, chain_ids
 
 MAX_DOCUMENT_BYTES = 4 << 20
 """containerd's limit for a manifest."""
+REMOVAL_ATTEMPTS, REMOVAL_PAUSE_S = 20, 0.15
+"""The kubelet retries each failed sandbox every second, and each attempt briefly uses the damaged layer."""
 
 _DISPOSABLE = re.compile(r"(sha256:)?[0-9a-f]{64}|extract-.*")
 """The keys of layers, of the kubelet's containers, and of layers whose unpacking was interrupted."""
@@ -175,18 +177,29 @@ class ImageRepair:
         """Replace a layer and all that is built on it. containerd unpacks only layers that have no snapshot."""
         if layer in self._unpacked_again:
             raise Refused("unpacking it again has not helped")
-        _check_unused(store, _built_on(store, layer))
         images = [each for each in dict.fromkeys(store.images.values()) if layer in self._content(store, each).layers]
         for image in images:
             await self._fetch(store, image, archives, evidence)
-        store = await self._reread()
-        for key in (keys := _built_on(store, layer)):
-            _check_unused(store, keys)  # the kubelet keeps starting containers
-            await self._host.containerd.remove_snapshot(key)
-        if (left := (await self._reread()).snapshots.get(layer)) and left == store.snapshots.get(layer):
-            raise InUse("a new container uses its files")
+        for remaining in reversed(range(REMOVAL_ATTEMPTS)):
+            try:
+                await self._remove(layer, store.snapshots[layer])
+                break
+            except InUse:
+                if not remaining:
+                    raise
+                await asyncio.sleep(REMOVAL_PAUSE_S)
         self._unpacked_again.add(layer)
         await self._host.containerd.unpack(images)
+
+    async def _remove(self, layer: str, damaged: Snapshot | None) -> None:
+        """Remove the damaged snapshot and its descendants. Raises InUse."""
+        store = await self._reread()
+        keys = _built_on(store, layer) if store.snapshots.get(layer) == damaged else []
+        for key in keys:
+            _check_unused(store, keys)
+            await self._host.containerd.remove_snapshot(key)
+        if (await self._reread()).snapshots.get(layer) == damaged:
+            raise InUse("a new container uses its files")
 
 
 def _built_on(store: Store, layer: str) -> list[str]:

@@ -10,7 +10,7 @@ import contextlib
 import json
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 from kubefort.errors import KubefortError, describe
 from kubefort.model import reasons
@@ -24,6 +24,7 @@ from kubefort_agent.host.containerd_config import CRI
 from kubefort_agent.host.containerd_store import SNAPSHOTTERS, Container, Store, Token
 from kubefort_agent.host.image_repair import ImageRepair
 from kubefort_agent.reconcile.report import Report, is_paused
+from kubefort_agent.resources.runtime_state import DockerState
 from kubefort_agent.runmodes import docker
 
 INTERVAL_S = 5.0
@@ -31,6 +32,7 @@ INTERVAL_S = 5.0
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
 RETRY_S = 30.0
+"""Until a repair that failed is tried again."""
 SURVEY_S = 60.0
 """After this long, the agent looks once for emptied files in all images: a container can run in spite of them."""
 
@@ -57,35 +59,36 @@ class DamageWatch:
         self._unknown: set[str] = set()
 
     async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            await self.check()
+        """Check periodically until cancelled. Docker hangs while containerd is down, so each has its own loop."""
 
-    async def check(self) -> None:
-        """Check once."""
-        spec = self._spec()
-        if spec is None or not spec.reaches("prepared"):
-            self._token, self._findings = None, {}
-            for topic in ("docker", "containerd", "images"):
-                self._report.warn(f"damaged {topic}", ())
-            return
-        try:
-            await self._check_docker(spec)
-            await self._check_containerd(spec)
-        except (KubefortError, OSError) as error:
-            _log.debug("cannot check the container runtime's data", error=describe(error))
+        async def repeat(check: Callable[[], Awaitable[None]]) -> None:
+            while True:
+                await asyncio.sleep(INTERVAL_S)
+                try:
+                    await check()
+                except (KubefortError, OSError) as error:
+                    _log.debug("cannot check the container runtime's data", error=describe(error))
 
-    async def _check_docker(self, spec: NodeSpec) -> None:
-        host, state = self._host, docker.state(spec.running)
-        found = await state.damage(host) if state.containers and spec.reaches("node") else None
+        await asyncio.gather(repeat(self.check_containerd), repeat(self.check_docker))
+
+    async def check_docker(self) -> None:
+        """Check Docker once. Raises KubefortError or OSError."""
+        host, spec = self._host, self._spec()
+        state = docker.state(spec.running) if spec and spec.reaches("node") else DockerState(())
+        found = await state.damage(host) if state.containers else None
         self._report.warn("damaged docker", (found.obstacle,) if found and found.obstacle else ())
         if state.containers and state.all_run(host):
             for each in aside.tried(host, docker_damage.home(host)):
                 await each.recovered(host)
 
-    async def _check_containerd(self, spec: NodeSpec) -> None:
-        host = self._host
+    async def check_containerd(self) -> None:
+        """Check containerd once. Raises KubefortError or OSError."""
+        host, spec = self._host, self._spec()
+        if spec is None or not spec.reaches("prepared"):
+            self._token, self._findings = None, {}
+            self._report.warn("damaged containerd", ())
+            self._report.warn("damaged images", ())
+            return
         is_due = [when for when in (self._survey_at, *(at for _, at in self._findings.values())) if when is not None]
         if self._token and self._token.is_current() and self._clock() < min(is_due, default=float("inf")):
             return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -19,6 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 CONTAINERD = "/var/lib/containerd"
 RECORDS = f"{CONTAINERD}/io.containerd.metadata.v1.bolt/meta.db"
 ZERO_RECORDS = f"size=$(stat -c %s {RECORDS}); truncate -s 8K {RECORDS}; truncate -s $size {RECORDS}"
+SNAPSHOTS = f"{CONTAINERD}/io.containerd.snapshotter.v1.overlayfs/metadata.db"
 LAYERS = f"{CONTAINERD}/io.containerd.snapshotter.v1.overlayfs/snapshots/*/fs"
 
 
@@ -40,7 +42,7 @@ def boot_with(operator: Operator, damage: str = "") -> None:
         host.run("systemctl", "stop", "kubefort-agent", "kubelet", "docker.socket", "docker", "containerd")
         host.run("sh", "-ec", f"{damage}; sync -f {CONTAINERD}")
     operator.lab.cut_power()
-    operator.lab.restore_power(wait=True)
+    operator.lab.restore_power()
 
 
 def wait_until_healthy(operator: Operator) -> None:
@@ -51,8 +53,12 @@ def wait_until_healthy(operator: Operator) -> None:
 
 def repairs(operator: Operator) -> list[str]:
     """Return the agent's log lines about repairs in this boot."""
-    log = operator.first.run("journalctl", "--boot", "--unit=kubefort-agent", "--output=cat")
-    return [line for line in log.splitlines() if "ImageRepaired" in line or "StateMovedAside" in line]
+    log = operator.first.run("journalctl", "--boot", "--unit=kubefort-agent", "--output=short-monotonic")
+    found = [
+        line for line in log.splitlines() if re.search("ImageRepaired|StateMovedAside.*/(containerd|docker)/", line)
+    ]
+    print(*found, sep="\n")
+    return found
 
 
 def test_an_image_that_was_just_pulled_survives(operator: Operator) -> None:
@@ -62,12 +68,29 @@ def test_an_image_that_was_just_pulled_survives(operator: Operator) -> None:
     assert repairs(operator) == []
 
 
-def test_emptied_images_are_unpacked_again(operator: Operator) -> None:
-    programs = f"{LAYERS} /var/lib/docker/overlay2/*/diff -name entrypoint -o -name pause -o -name kube-scheduler"
-    # A running program cannot be truncated.
-    boot_with(operator, f"for f in $(find {programs}); do if [ -f $f ]; then rm $f; install /dev/null $f; fi; done")
+def emptied(name: str) -> str:
+    """Return a script that empties a program in all images. A running program cannot be truncated."""
+    found = f"$(find {LAYERS} /var/lib/docker/overlay2/*/diff -type f -name {name})"
+    return f"for file in {found}; do rm $file; install /dev/null $file; done"
+
+
+def test_a_new_pod_gets_a_repaired_image(operator: Operator) -> None:
+    operator.first.run("sh", "-ec", emptied("entrypoint"))
+    operator.kubectl("delete", "pod", "postgres-0")
     wait_until_healthy(operator)
-    assert all(name in str(repairs(operator)) for name in ("postgres", "pause", "kube-scheduler"))
+    assert "postgres" in str(repairs(operator))
+
+
+def test_the_control_plane_returns_with_emptied_images(operator: Operator) -> None:
+    boot_with(operator, f"{emptied('pause')}; {emptied('kube-scheduler')}")
+    wait_until_healthy(operator)
+    assert all(name in str(repairs(operator)) for name in ("pause", "kube-scheduler"))
+
+
+@pytest.mark.parametrize("file", [RECORDS, SNAPSHOTS], ids=["records", "snapshots"])
+def test_the_host_returns_with_an_empty_database(operator: Operator, file: str) -> None:
+    boot_with(operator, f"truncate -s 0 {file}")
+    wait_until_healthy(operator)
 
 
 def test_damaged_databases_are_rebuilt(operator: Operator) -> None:
@@ -88,7 +111,6 @@ def test_the_fix_is_named_if_containerd_has_another_user(operator: Operator) -> 
 
     operator.retry("doctor names the damage", findings, 120)
     (found,) = findings()
-    print(found)
     assert "owner" in found["message"]
     assert repairs(operator) == []
     host.run("sh", "-ec", found["command"].partition(": ")[2].replace("systemctl reboot", "sync -f ."))

@@ -18,7 +18,7 @@ import pytest
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
-from kubefort_agent.host import Host, bolt, containerd_damage
+from kubefort_agent.host import Host, bolt, containerd_damage, image_repair
 from kubefort_agent.host.containerd_config import CERTS, CONFIG, CRI
 from kubefort_agent.host.containerd_store import TASKS, Store
 from kubefort_agent.reconcile.damagewatch import RETRY_S, STUCK_S, SURVEY_S, DamageWatch
@@ -112,9 +112,9 @@ class Node:
 
     async def findings(self, after: float = 2.0) -> list[str]:
         """Check twice, `after` seconds apart."""
-        await self.watch.check()
+        await self.watch.check_containerd()
         self.now += after
-        await self.watch.check()
+        await self.watch.check_containerd()
         return [each.name for each in self.report.status().warnings]
 
     async def fill(self) -> None:
@@ -133,6 +133,7 @@ def node(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     for name, body in (("systemctl", SYSTEMCTL), ("sync", ""), ("journalctl", JOURNALCTL)):
         fakes.add(name, body)
     monkeypatch.setenv("PATH", f"{fakes.directory}:{os.environ['PATH']}")
+    monkeypatch.setattr(image_repair, "REMOVAL_ATTEMPTS", 2)
     host = Host(tmp_path / "root")
     host.source = CoordinatorClient(lambda: None, host.path(ARTIFACTS))
     host.path(ARTIFACTS).mkdir(parents=True)
@@ -294,7 +295,7 @@ async def test_damaged_database_is_left_alone(node: Node, obstacle: str) -> None
         if obstacle == "full-disk":
             (node.containerd.directory / "containerd.log").write_text("containerd: write: no space left on device\n")
         assert await ContainerdState().diff(node.host) == ()
-        await node.watch.check()
+        await node.watch.check_containerd()
     expected = {"running": [reasons.RUNTIME_NEEDS_REBOOT], "full-disk": []}.get(obstacle, [reasons.CONTAINERD_DAMAGED])
     assert [each.name for each in node.report.status().warnings] == expected
     with pytest.raises(bolt.Damaged):
