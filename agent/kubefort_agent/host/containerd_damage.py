@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -61,15 +62,32 @@ def _damage(host: Host, store: Store) -> Damage | None:
     except bolt.Damaged as error:
         is_records = error.path == host.path(store.records_file)
         return Damage(store.records_file if is_records else store.snapshots_file, error.message)
-    if lost and store.snapshotter in SNAPSHOTTERS:
+    if store.is_plain and lost:
         return Damage(store.snapshots_file, f"it lacks the snapshot {lost[0]}", lost[0])
+    if store.is_plain and (numbers := store.unrecorded()):  # containerd cannot create a snapshot with such a number
+        return Damage(store.snapshots_file, f"it lacks the snapshot with the number {numbers[0]}")
     return None
+
+
+def has_invalid_id(host: Host, store: Store) -> bool:
+    """Return whether the file with containerd's random ID is damaged. containerd then fails the kubelet's checks."""
+    try:
+        uuid.UUID(host.path(store.id_file).read_text())
+    except FileNotFoundError:
+        return False
+    except ValueError:
+        return True
+    return False
+
+
+def id_state(store: Store) -> Rebuildable:
+    return Rebuildable("containerd-id", store.home)
 
 
 async def failure(host: Host, damage: Damage) -> str:
     """Return containerd's own error, or "" if containerd works, is only slow, or fails for a fault of the host."""
     try:
-        await host.containerd.read_databases(damage.snapshot)
+        await host.containerd.use_databases(damage.snapshot)
     except CommandFailed as error:
         if error.code in (None, 127) or (await inspect(host))[1] != damage:  # a snapshot may just have been removed
             return ""
@@ -87,7 +105,7 @@ def obstacle(host: Host, store: Store, damage: Damage, error: str) -> Check | No
     name = reasons.CONTAINERD_DAMAGED
     if elsewhere:
         why = f"others use this containerd (namespace {', '.join(elsewhere)})"
-    elif store.snapshotter not in SNAPSHOTTERS or _spans_file_systems(host, store):
+    elif not store.is_plain or _spans_file_systems(host, store):
         why = f"the agent cannot move the {store.snapshotter} snapshots"
     elif state(store).was_tried(host):
         why = "containerd has not worked since the last rebuild"

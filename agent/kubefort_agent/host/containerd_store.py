@@ -18,10 +18,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from kubefort.model.text import is_number
+
 from kubefort_agent.host import bolt
 from kubefort_agent.host.containerd import BLOBS, NAMESPACE, RECORDS
 from kubefort_agent.host.containerd_config import current, locations
 from kubefort_agent.host.digest import fingerprint
+from kubefort_agent.host.edits import get
 from kubefort_agent.host.host import Host
 
 TASKS = "io.containerd.runtime.v2.task"
@@ -73,16 +76,23 @@ class Store:
 
     Attributes:
         home: containerd's root directory, as a host path.
+        is_plain: Whether the snapshots are plain directories below `home`.
         token: Tells whether this view is still current.
     """
 
     def __init__(self, host: Host, version: str) -> None:
         self._host, places = host, locations(host.root)
         self.home, self._state = Path(places.root), Path(places.state)
-        self.snapshotter = current(host.root, version).snapshotter
+        config = current(host.root, version)
+        self.snapshotter = config.snapshotter
+        elsewhere = ("plugins", self.snapshotter_directory(self.snapshotter).name, "root_path")
+        self.is_plain = self.snapshotter in SNAPSHOTTERS and not any(
+            get(each.data, elsewhere) for each in config.documents
+        )
+        self.id_file = self.home / "io.containerd.grpc.v1.introspection/uuid"
         self.records_file = self.home / RECORDS
         self.snapshots_file = self.snapshotter_directory(self.snapshotter) / "metadata.db"
-        watched = (self.records_file, self.snapshots_file, self._state / TASKS / NAMESPACE)
+        watched = (self.id_file, self.records_file, self.snapshots_file, self._state / TASKS / NAMESPACE)
         self.token = Token({host.path(each): fingerprint(host.path(each)) for each in watched}, time.monotonic())
 
     def snapshotter_directory(self, name: str) -> Path:
@@ -116,6 +126,13 @@ class Store:
                 size = bolt.number(own, "size") // 2  # a signed varint
                 found[key] = Snapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
         return found
+
+    def unrecorded(self) -> list[int]:
+        """Return the numbers of the snapshot directories that hold files and are newer than all recorded ones."""
+        newest = max((bolt.number(each, "id") for each in self.numbered.values()), default=0)
+        directories = self._host.path(self.snapshots_file.with_name("snapshots")).glob("[0-9]*")
+        newer = (each for each in directories if is_number(each.name) and int(each.name) > newest)
+        return sorted(int(each.name) for each in newer if any((each / SNAPSHOTTERS[self.snapshotter]).glob("*")))
 
     @cached_property
     def images(self) -> dict[str, str]:

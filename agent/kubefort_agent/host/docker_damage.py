@@ -34,6 +34,8 @@ from kubefort_agent.host.layers import Comparer, chain_ids
 UNIT = "docker.service"
 RECORDS = STATE / "docker-images"
 """Has a file for each image that the agent loaded, with the SHA-256 of its archive."""
+UNFINISHED = " unfinished"
+"""Follows the SHA-256 in a record until the image is synced to disk."""
 
 _READ_AT_START = (
     "network/files/*.db",
@@ -172,7 +174,7 @@ async def inspect_images(host: Host, comparer: Comparer, refs: list[str]) -> Dam
 def _loaded(host: Host) -> Iterator[_Loaded]:
     for record in (host.path(RECORDS) / name for name in files.visible(host.path(RECORDS))):
         with contextlib.suppress(FileNotFoundError, IsADirectoryError, ValueError, KeyError, tarfile.TarError):
-            archive = host.path(ARTIFACTS) / record.read_text()
+            archive = host.path(ARTIFACTS) / record.read_text().removesuffix(UNFINISHED)
             with tarfile.open(archive) as tar:
                 (index,) = json.loads(_member(tar, "manifest.json"))
                 config = _member(tar, index["Config"])
@@ -245,5 +247,5 @@ async def remove_images(host: Host, damaged: DamagedImages) -> None:
     await layer_state.move_aside(host, list(dict.fromkeys(leftovers)), damaged.evidence)
     layer_state.record_try(host)
     for image in damaged.images:
-        files.remove(image.record)
+        files.write(image.record, image.archive.name + UNFINISHED)
     host.event(reasons.IMAGE_REPAIRED, f"{damaged.evidence}; loading it again", ())

@@ -59,11 +59,12 @@ class Content:
 
 
 class ImageRepair:
-    """Images are named by the digest of their index or manifest."""
+    """Images are named by the digest of their index or manifest. `count` is the number of repairs so far."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._comparer = host, Comparer()
         self._unpacked_again: set[str] = set()
+        self.count = 0
 
     async def has_lost_data(self, store: Store, image: str) -> bool:
         """Return whether an image shows signs of damage, without reading the archives of its layers."""
@@ -99,10 +100,12 @@ class ImageRepair:
         except InUse as error:
             return Check(reasons.IMAGE_DAMAGED_IN_USE, "error", f"{evidence}, and {error.message}")
         except KubefortError as error:
+            hint = f"its names are {' '.join(each for each, digest in store.images.items() if digest == image)}"
             why = quoted("last error", abridged(error.message, 400))
             return Check(
-                reasons.IMAGE_DAMAGED, "error", f"{evidence}, and cannot be fetched or unpacked again: {why}", name
+                reasons.IMAGE_DAMAGED, "error", f"{evidence}, and cannot be fetched or unpacked again: {why}", hint
             )
+        self.count += 1
         self._host.event(reasons.IMAGE_REPAIRED, f"{evidence}; {'unpacked' if layer else 'fetched'} it again", ())
         return None
 

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import time
+import traceback
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 
@@ -21,7 +22,7 @@ from kubefort.system import log
 from kubefort_agent.host import Host, aside, bolt, containerd_damage, docker_damage
 from kubefort_agent.host.containerd import NAMESPACE, full_reference
 from kubefort_agent.host.containerd_config import CRI
-from kubefort_agent.host.containerd_store import SNAPSHOTTERS, Container, Store, Token
+from kubefort_agent.host.containerd_store import Container, Store, Token
 from kubefort_agent.host.image_repair import ImageRepair
 from kubefort_agent.reconcile.report import Report, is_paused
 from kubefort_agent.resources.runtime_state import DockerState
@@ -68,6 +69,8 @@ class DamageWatch:
                     await check()
                 except (KubefortError, OSError) as error:
                     _log.debug("cannot check the container runtime's data", error=describe(error))
+                except Exception:  # noqa: BLE001 - damage can have any shape, and must not stop the agent
+                    _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
 
         await asyncio.gather(repeat(self.check_containerd), repeat(self.check_docker))
 
@@ -105,7 +108,9 @@ class DamageWatch:
         containerd_damage.remember_users(host, store)
         if store.images:
             await containerd_damage.state(store).recovered(host)
-        if store.snapshotter in SNAPSHOTTERS:
+        if not containerd_damage.has_invalid_id(host, store):
+            await containerd_damage.id_state(store).recovered(host)
+        if store.is_plain:
             await self._check_images(store, spec)
         if not self._unknown and self._seen.keys() <= self._verified:
             self._token = store.token
@@ -133,13 +138,18 @@ class DamageWatch:
             for image in present:
                 with self._unless_unreadable(image):
                     due += [image] if await self._repair.has_lost_data(store, image) else []
-        for image in dict.fromkeys(due):
+        due, repairs = [*dict.fromkeys(due)], self._repair.count
+        for image in due:
+            if image not in store.images.values():
+                continue
             with self._unless_unreadable(image):
                 finding = await self._repair.repair(store, image, spec.running.artifacts)
                 self._findings.pop(image, None)
                 self._findings |= {image: (finding, self._clock() + RETRY_S)} if finding else {}
             self._verified.update(key for key in ripe if key[1] == image)
             store = (await containerd_damage.inspect(self._host))[0]
+            if self._repair.count > repairs:  # damage rarely comes alone
+                due += present - {*due}
         self._report.warn("damaged images", tuple(finding for finding, _ in self._findings.values())[:10])
 
     @contextlib.contextmanager

@@ -9,7 +9,7 @@ from kubefort.errors import KubefortError, TimedOut
 from kubefort.model.spec import Artifact
 from kubefort.system import files
 
-from kubefort_agent.host import Host, docker
+from kubefort_agent.host import Host, docker, docker_damage
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.resources.base import Resource
 from kubefort_agent.resources.undo import DOCKER_RECORDS, RemoveDockerImage, Undo
@@ -17,7 +17,7 @@ from kubefort_agent.resources.undo import DOCKER_RECORDS, RemoveDockerImage, Und
 
 @dataclass(frozen=True)
 class DockerImage(Resource):
-    """An image that is loaded into Docker. The `record` file is written after the image is synced to disk."""
+    """An image that is loaded into Docker. The `record` file is completed after the image is synced to disk."""
 
     artifact: Artifact
     check_interval_s = 60.0
@@ -47,7 +47,7 @@ class DockerImage(Resource):
 
     async def apply(self, host: Host) -> None:
         archive = await host.source.artifact(self.artifact)
-        files.remove(host.path(self.record))  # after a power failure, an earlier record must not vouch for this load
+        files.write(host.path(self.record), self.artifact.sha256 + docker_damage.UNFINISHED, 0o644)
         await docker.load(archive, self.artifact.ref)
         files.write(host.path(self.record), self.artifact.sha256, 0o644)
 

@@ -31,6 +31,8 @@ class ContainerdState(Resource):
             return ()
         with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
             store, damage = await containerd_damage.inspect(host)
+            if containerd_damage.has_invalid_id(host, store) and not await host.containerd.tells_its_id():
+                return (f"{store.id_file} is damaged",)
             if damage is None:
                 host.check_cache[self.key] = store.token
             elif error := await containerd_damage.failure(host, damage):
@@ -38,6 +40,12 @@ class ContainerdState(Resource):
         return ()
 
     async def apply(self, host: Host) -> None:
+        store, damage = await containerd_damage.inspect(host)
+        if containerd_damage.has_invalid_id(host, store):  # containerd reads it for each request, and nobody needs it
+            await containerd_damage.id_state(store).move_aside(host, [store.id_file], f"{store.id_file} is damaged")
+        error = await containerd_damage.failure(host, damage) if damage else ""
+        if damage is None or not error or containerd_damage.obstacle(host, store, damage, error):
+            return
         await host.systemd.stop(UNIT)
         store, damage = await containerd_damage.inspect(host)  # now nothing writes, and no container can start
         if damage and not containerd_damage.obstacle(host, store, damage, ""):

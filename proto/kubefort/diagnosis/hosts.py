@@ -47,7 +47,7 @@ _FIXES = {
     reasons.IMAGE_DAMAGED: (
         "make the image's registry reachable from {host}; the agent tries again by itself\n"
         "if the image needs a pull secret or has no registry, "
-        "remove it with `crictl rmi IMAGE` on {host}, delete its pods, and pull or import it again"
+        "delete its pods, run `ctr -n k8s.io images rm --sync NAMES` on {host}, and pull or import it again"
     ),
     reasons.IMAGE_DAMAGED_IN_USE: (
         "kfctl node drain {host}    # or remove what the finding names; the agent then repairs the image"

@@ -87,7 +87,7 @@ def test_the_control_plane_returns_with_emptied_images(operator: Operator) -> No
     assert all(name in str(repairs(operator)) for name in ("pause", "kube-scheduler"))
 
 
-@pytest.mark.parametrize("file", [RECORDS, SNAPSHOTS], ids=["records", "snapshots"])
+@pytest.mark.parametrize("file", [RECORDS, f"{RECORDS} {SNAPSHOTS}"], ids=["records", "both"])
 def test_the_host_returns_with_an_empty_database(operator: Operator, file: str) -> None:
     boot_with(operator, f"truncate -s 0 {file}")
     wait_until_healthy(operator)

@@ -264,10 +264,9 @@ async def test_damaged_database_is_rebuilt(node: Node, database: str, how: str) 
     damage(node.host.path(getattr(node.store, database)), how)
     with started(node):
         is_noticed = bool(await state.diff(node.host))
-    assert is_noticed == ((database, how) != ("records_file", "empty"))  # which containerd takes for a new one
-    if is_noticed:
         await state.apply(node.host)
-        assert node.events == [reasons.STATE_MOVED_ASIDE]
+    assert is_noticed == ((database, how) != ("records_file", "empty"))  # which containerd takes for a new one
+    assert node.events == [reasons.STATE_MOVED_ASIDE] * is_noticed
     with node.containerd.running():
         if not is_noticed:  # a pull can collide with a forgotten snapshot, until containerd has collected those
             with contextlib.suppress(grpc.RpcError):
@@ -277,6 +276,28 @@ async def test_damaged_database_is_rebuilt(node: Node, database: str, how: str) 
         await node.fill()
         node.crash(APP)
         assert (await state.diff(node.host), await node.findings()) == ((), [])
+
+
+async def test_snapshots_that_both_databases_have_lost_are_moved_aside(node: Node) -> None:
+    with node.containerd.running():
+        await node.fill()
+    for file in (node.store.records_file, node.store.snapshots_file):
+        damage(node.host.path(file), "empty")
+    with started(node):
+        await ContainerdState().apply(node.host)
+    with node.containerd.running():
+        await node.fill()
+    assert node.events == [reasons.STATE_MOVED_ASIDE]
+
+
+async def test_damaged_id_is_replaced_while_containers_run(running: Node) -> None:
+    running.container(APP, runs=True)
+    running.ctr("version")
+    damage(running.host.path(running.store.id_file), "zeros")
+    assert await ContainerdState().diff(running.host)
+    await ContainerdState().apply(running.host)
+    assert (await ContainerdState().diff(running.host), "UUID" in running.ctr("version")) == ((), True)
+    assert len(running.store.containers) == 1
 
 
 @pytest.mark.parametrize("obstacle", ["namespace", "running", *slow("rebuilt", "full-disk")])

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import docker as sdk
 import pytest
+from kubefort.errors import KubefortError
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
@@ -115,6 +116,21 @@ async def test_damage_is_healed(daemon: Daemon, pattern: str) -> None:
         with contextlib.closing(sdk.from_env()) as client:
             chunks, _ = client.containers.create(REF, labels={docker.LABEL: ""}).get_archive("/etcd")
             assert Path(__file__).read_bytes() in b"".join(chunks)
+
+
+async def test_damage_to_all_files_is_healed(daemon: Daemon) -> None:
+    with daemon.started(), contextlib.closing(sdk.from_env()) as client:
+        client.containers.create(REF, name="kubefort-etcd", labels={docker.LABEL: ""})
+    for file in (each for each in daemon.data.rglob("*") if each.is_file()):
+        file.write_bytes(bytes(file.stat().st_size))
+    with daemon.started():
+        await STATE.apply(daemon.host)
+    with daemon.started(), contextlib.closing(sdk.from_env()) as client:
+        with contextlib.suppress(KubefortError):  # the reconciler goes on after a resource that still differs
+            await daemon.image.apply(daemon.host)
+        await daemon.converge()
+        chunks, _ = client.containers.create(REF, name="kubefort-etcd").get_archive("/etcd")
+        assert Path(__file__).read_bytes() in b"".join(chunks)
 
 
 async def test_what_another_user_has_is_left_alone(daemon: Daemon) -> None:
