@@ -7,7 +7,6 @@ import contextlib
 import hashlib
 import json
 import re
-import secrets
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
@@ -148,14 +147,12 @@ class Containerd:
         # Since 2.0, ctr imports through the transfer service, which unpacks only for snapshotters configured there.
         return (f"--snapshotter={config.snapshotter}", *(("--local",) if config.release >= (2, 0) else ()))
 
-    async def use_databases(self, snapshot: str = "") -> None:
-        """Have containerd read its records, also that of `snapshot`, and create a snapshot. Raises CommandFailed."""
+    async def read_databases(self, snapshot: str = "") -> None:
+        """Have containerd read its records, also that of the snapshot with this key. Raises CommandFailed."""
         for kind in ("images", "containers", "snapshots"):
             await self._ctr("--connect-timeout=5s", kind, "ls")
         if snapshot:
             await self._ctr("snapshots", "info", snapshot)
-        await self._ctr("snapshots", "view", key := secrets.token_hex(32))
-        await self.remove_snapshot(key)
 
     async def tells_its_id(self) -> bool:
         """Return whether containerd reports its UUID. Raises CommandFailed after a timeout."""

@@ -64,8 +64,6 @@ def _damage(host: Host, store: Store) -> Damage | None:
         return Damage(store.records_file if is_records else store.snapshots_file, error.message)
     if store.is_plain and lost:
         return Damage(store.snapshots_file, f"it lacks the snapshot {lost[0]}", lost[0])
-    if store.is_plain and (numbers := store.unrecorded()):  # containerd cannot create a snapshot with such a number
-        return Damage(store.snapshots_file, f"it lacks the snapshot with the number {numbers[0]}")
     return None
 
 
@@ -87,7 +85,7 @@ def id_state(store: Store) -> Rebuildable:
 async def failure(host: Host, damage: Damage) -> str:
     """Return containerd's own error, or "" if containerd works, is only slow, or fails for a fault of the host."""
     try:
-        await host.containerd.use_databases(damage.snapshot)
+        await host.containerd.read_databases(damage.snapshot)
     except CommandFailed as error:
         if error.code in (None, 127) or (await inspect(host))[1] != damage:  # a snapshot may just have been removed
             return ""

@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from kubefort.model.text import is_number
-
 from kubefort_agent.host import bolt
 from kubefort_agent.host.containerd import BLOBS, NAMESPACE, RECORDS
 from kubefort_agent.host.containerd_config import current, locations
@@ -126,13 +124,6 @@ class Store:
                 size = bolt.number(own, "size") // 2  # a signed varint
                 found[key] = Snapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
         return found
-
-    def unrecorded(self) -> list[int]:
-        """Return the numbers of the snapshot directories that hold files and are newer than all recorded ones."""
-        newest = max((bolt.number(each, "id") for each in self.numbered.values()), default=0)
-        directories = self._host.path(self.snapshots_file.with_name("snapshots")).glob("[0-9]*")
-        newer = (each for each in directories if is_number(each.name) and int(each.name) > newest)
-        return sorted(int(each.name) for each in newer if any((each / SNAPSHOTTERS[self.snapshotter]).glob("*")))
 
     @cached_property
     def images(self) -> dict[str, str]:

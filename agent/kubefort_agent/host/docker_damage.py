@@ -40,6 +40,7 @@ UNFINISHED = " unfinished"
 _READ_AT_START = (
     "network/files/*.db",
     "volumes/metadata.db",
+    "containerd/daemon/*/*.db",
     "buildkit/*.db",
     "image/*/repositories.json",
     "engine-id",

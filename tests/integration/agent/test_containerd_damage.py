@@ -278,18 +278,6 @@ async def test_damaged_database_is_rebuilt(node: Node, database: str, how: str) 
         assert (await state.diff(node.host), await node.findings()) == ((), [])
 
 
-async def test_snapshots_that_both_databases_have_lost_are_moved_aside(node: Node) -> None:
-    with node.containerd.running():
-        await node.fill()
-    for file in (node.store.records_file, node.store.snapshots_file):
-        damage(node.host.path(file), "empty")
-    with started(node):
-        await ContainerdState().apply(node.host)
-    with node.containerd.running():
-        await node.fill()
-    assert node.events == [reasons.STATE_MOVED_ASIDE]
-
-
 async def test_damaged_id_is_replaced_while_containers_run(running: Node) -> None:
     running.container(APP, runs=True)
     running.ctr("version")
