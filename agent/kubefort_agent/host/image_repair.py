@@ -62,7 +62,7 @@ class ImageRepair:
     """Images are named by the digest of their index or manifest. `count` is the number of repairs so far."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._comparer = host, Comparer()
+        self._host, self._comparer = host, Comparer(nice=10)
         self._unpacked_again: set[str] = set()
         self.count = 0
 

@@ -1,6 +1,6 @@
 """Compare the unpacked layer of a container image with its archive (OCI image specification, layer.md).
 
-The comparison can take minutes, so it runs in a child process at the lowest priority.
+The comparison can take minutes, so it runs in a child process.
 """
 
 from __future__ import annotations
@@ -21,10 +21,13 @@ _BLOCK = 1 << 20
 
 
 class Comparer:
-    """Compares layers, and remembers the intact ones until one of their files changes."""
+    """Compares layers, and remembers the intact ones until one of their files changes.
 
-    def __init__(self) -> None:
-        self._child = Child(__name__, TIMEOUT_S)
+    `nice` is the priority of the work, from 0 to 19 (the lowest).
+    """
+
+    def __init__(self, nice: int = 0) -> None:
+        self._child, self._nice = Child(__name__, TIMEOUT_S), nice
         self._intact: dict[Path, int] = {}
 
     async def difference(self, directory: Path, archive: Path, member: str = "") -> str | None:
@@ -32,7 +35,7 @@ class Comparer:
 
         The layer is `archive` itself, or its `member`. Raises KubefortError if a file cannot be read.
         """
-        found, signature = await self._child.ask(["compare", str(directory), str(archive), member])
+        found, signature = await self._child.ask([self._nice, "compare", str(directory), str(archive), member])
         if found == "":
             self._intact[directory] = signature
         return None if found is None else str(found)
@@ -40,14 +43,14 @@ class Comparer:
     async def is_known_intact(self, directory: Path) -> bool:
         """Return whether `difference` found none, and no file has changed since."""
         known = self._intact.get(directory)
-        return known is not None and known == await self._child.ask(["signature", str(directory)])
+        return known is not None and known == await self._child.ask([self._nice, "signature", str(directory)])
 
     async def has_lost_data(self, directory: Path, recorded_bytes: int) -> bool:
         """Return whether a layer shows signs of a power failure, without reading its archive.
 
         `recorded_bytes` is the disk space that the layer used when it was unpacked.
         """
-        return bool(await self._child.ask(["lost", str(directory), recorded_bytes]))
+        return bool(await self._child.ask([self._nice, "lost", str(directory), recorded_bytes]))
 
 
 def chain_ids(diff_ids: Sequence[str]) -> list[str]:
@@ -122,9 +125,9 @@ def _has_lost_data(directory: str, recorded_bytes: int) -> bool:
 
 def _answer(requests: list[Any]) -> list[Any]:
     functions: dict[str, Any] = {"compare": _compare, "signature": _signature, "lost": _has_lost_data}
-    return [functions[name](*arguments) for name, *arguments in requests]
+    os.nice(max(0, requests[0][0] - os.nice(0)))  # the I/O priority follows
+    return [functions[name](*arguments) for _, name, *arguments in requests]
 
 
 if __name__ == "__main__":
-    os.nice(19)  # the I/O priority follows
     serve(_answer)
