@@ -141,10 +141,10 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         query = document.decode(request.query, fleet.HostQuery, "the query")
         return control_pb2.GetOverviewResponse(overview=document.encode(fleet.queried(overview, query)))
 
-    def ShutDownCluster(
-        self, request: control_pb2.ShutDownClusterRequest, context: Any
-    ) -> AsyncIterator[control_pb2.ShutDownClusterResponse]:
-        raise NotImplementedError  # tests/integration has kfctl shut a real coordinator down
+    async def ShutDownCluster(self, request: Any, context: Any) -> AsyncIterator[control_pb2.ShutDownClusterResponse]:
+        await self._note("ShutDownCluster", request, context)
+        for state in self.states:
+            yield control_pb2.ShutDownClusterResponse(operation=document.encode(state))
 
     async def GetEtcdStatus(self, request: Any, context: Any) -> control_pb2.GetEtcdStatusResponse:
         await self._note("GetEtcdStatus", request, context)

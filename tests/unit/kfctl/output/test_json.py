@@ -133,6 +133,7 @@ COMMANDS = {
     "coordinator store": "etcd",
     "convert": "--component etcd --to systemd",
     "restart": "etcd",
+    "shutdown": "--yes",
     "load-balancer set": "haproxy",
     "metrics setup": "scrape --dry-run",
     "operator list": "",
