@@ -96,7 +96,7 @@ async def failure(host: Host, damage: Damage) -> str:
     return ""
 
 
-def obstacle(host: Host, store: Store, damage: Damage, error: str) -> Check | None:
+def blocker(host: Host, store: Store, damage: Damage, error: str) -> Check | None:
     """Return the finding that says why the agent must not rebuild containerd's data now, or None if it may."""
     running = store.running()
     elsewhere = sorted({*other_users(host, store), *running.values()} - {NAMESPACE})
@@ -155,6 +155,8 @@ def _namespaces(store: Store) -> set[str]:
 
 def remember_users(host: Host, store: Store) -> None:
     """Record the other users of a containerd whose databases are valid."""
+    if not store.records:  # a missing or empty database says nothing about its users
+        return
     users, known = other_users(host, store), set(files.visible(host.path(USERS)))
     for name in users - known:
         files.write(host.path(USERS) / name, b"")

@@ -69,7 +69,7 @@ class Surroundings:
         main: The main file as it is now, with the keys that Kubefort has added earlier.
         import_drop_ins: Whether DROP_INS can be imported without activating a file that the owner does not use.
         passwords: The content of the password files that the host has fetched, by path.
-        verifies_images: Whether the owner has installed a program for containerd's image verifier.
+        verifies_images: Whether the owner has installed a binary for containerd's image verifier.
     """
 
     plugin_directories: Sequence[str]

@@ -20,7 +20,7 @@ from kubefort_agent.host.syntaxes import TOML
 
 PLUGIN_DIRECTORIES = ("/usr/lib/cni", "/usr/libexec/cni")
 """Where distributions install CNI plugins."""
-VERIFIER, VERIFIER_PROGRAMS = "io.containerd.image-verifier.v1.bindir", "/opt/containerd/image-verifier/bin"
+VERIFIER, VERIFIER_BINARIES = "io.containerd.image-verifier.v1.bindir", "/opt/containerd/image-verifier/bin"
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ def owners_config(root: Path, documents: Sequence[Document], release: Release) -
 
 def _verifies_images(root: Path, documents: Sequence[Document]) -> bool:
     chosen = (get(each.data, ("plugins", VERIFIER, "bin_dir")) for each in reversed(documents))
-    return any(local(root, str(next(filter(None, chosen), VERIFIER_PROGRAMS))).glob("*"))
+    return any(local(root, str(next(filter(None, chosen), VERIFIER_BINARIES))).glob("*"))
 
 
 def plan(root: Path, needs: Needs, version: str) -> Plan:

@@ -97,7 +97,7 @@ class Damage:
 
     paths: tuple[Path, ...]
     evidence: str
-    obstacle: Check | None
+    blocker: Check | None
 
 
 async def inspect(host: Host) -> Damage | None:
@@ -152,7 +152,7 @@ class DamagedImages:
     layer: str
     images: tuple[_Loaded, ...]
     evidence: str
-    obstacle: Check | None
+    blocker: Check | None
 
 
 async def inspect_images(host: Host, comparer: Comparer, refs: list[str]) -> DamagedImages | None:

@@ -34,7 +34,7 @@ STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
 RETRY_S = 30.0
 """Until a repair that failed is tried again."""
-SURVEY_S = 60.0
+SCAN_S = 60.0
 """After this long, the agent looks once for emptied files in all images: a container can run in spite of them."""
 
 _log = log.get("damage")
@@ -53,7 +53,7 @@ class DamageWatch:
         self._report, self._spec, self._host, self._clock = report, spec, host, clock
         self._repair = ImageRepair(host)
         self._token: Token | None = None
-        self._survey_at: float | None = clock() + SURVEY_S
+        self._scan_at: float | None = clock() + SCAN_S
         self._seen: dict[tuple[str, str], float] = {}  # (sign of trouble, image) → when it was first seen
         self._verified: set[tuple[str, str]] = set()
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
@@ -79,7 +79,7 @@ class DamageWatch:
         host, spec = self._host, self._spec()
         state = docker.state(spec.running) if spec and spec.reaches("node") else DockerState(())
         found = await state.damage(host) if state.containers else None
-        self._report.warn("damaged docker", (found.obstacle,) if found and found.obstacle else ())
+        self._report.warn("damaged docker", (found.blocker,) if found and found.blocker else ())
         if state.containers and state.all_run(host):
             for each in aside.tried(host, docker_damage.home(host)):
                 await each.recovered(host)
@@ -92,15 +92,15 @@ class DamageWatch:
             self._report.warn("damaged containerd", ())
             self._report.warn("damaged images", ())
             return
-        is_due = [when for when in (self._survey_at, *(at for _, at in self._findings.values())) if when is not None]
+        is_due = [when for when in (self._scan_at, *(at for _, at in self._findings.values())) if when is not None]
         if self._token and self._token.is_current() and self._clock() < min(is_due, default=float("inf")):
             return
         self._token = None
         store, damage = await containerd_damage.inspect(host)
         if damage:
             error = await containerd_damage.failure(host, damage)
-            obstacle = containerd_damage.obstacle(host, store, damage, error) if error else None
-            self._report.warn("damaged containerd", (obstacle,) if obstacle else ())
+            blocker = containerd_damage.blocker(host, store, damage, error) if error else None
+            self._report.warn("damaged containerd", (blocker,) if blocker else ())
             return
         self._report.warn("damaged containerd", self._unknown_containers(store))
         if is_paused(spec):
@@ -133,8 +133,8 @@ class DamageWatch:
         ripe = [key for key in sorted(signs, key=signs.__getitem__) if now >= self._seen[key] + signs[key]]
         due = [image for sign, image in ripe if (sign, image) not in self._verified]
         due += [image for image, (_, at) in self._findings.items() if now >= at]
-        if self._survey_at is not None and now >= self._survey_at:
-            self._survey_at = None
+        if self._scan_at is not None and now >= self._scan_at:
+            self._scan_at = None
             for image in present:
                 with self._unless_unreadable(image):
                     due += [image] if await self._repair.has_lost_data(store, image) else []

@@ -36,19 +36,21 @@ class ContainerdState(Resource):
             if damage is None:
                 host.check_cache[self.key] = store.token
             elif error := await containerd_damage.failure(host, damage):
-                return () if containerd_damage.obstacle(host, store, damage, error) else (str(damage),)
+                return () if containerd_damage.blocker(host, store, damage, error) else (str(damage),)
         return ()
 
     async def apply(self, host: Host) -> None:
         store, damage = await containerd_damage.inspect(host)
-        if containerd_damage.has_invalid_id(host, store):  # containerd reads it for each request, and nobody needs it
+        if containerd_damage.has_invalid_id(
+            host, store
+        ):  # containerd reads it for each request, and then writes a new one
             await containerd_damage.id_state(store).move_aside(host, [store.id_file], f"{store.id_file} is damaged")
         error = await containerd_damage.failure(host, damage) if damage else ""
-        if damage is None or not error or containerd_damage.obstacle(host, store, damage, error):
+        if damage is None or not error or containerd_damage.blocker(host, store, damage, error):
             return
         await host.systemd.stop(UNIT)
         store, damage = await containerd_damage.inspect(host)  # now nothing writes, and no container can start
-        if damage and not containerd_damage.obstacle(host, store, damage, ""):
+        if damage and not containerd_damage.blocker(host, store, damage, ""):
             await containerd_damage.state(store).move_aside(host, containerd_damage.parts(store, damage), str(damage))
         host.clear_caches()
         await host.systemd.start(UNIT)
@@ -74,7 +76,7 @@ class DockerState(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         found = await self.damage(host)
-        return (found.evidence,) if found and not found.obstacle else ()
+        return (found.evidence,) if found and not found.blocker else ()
 
     def all_run(self, host: Host) -> bool:
         """Return whether `damage` found all containers running, and none has started or exited since."""
@@ -99,7 +101,7 @@ class DockerState(Resource):
 
     async def apply(self, host: Host) -> None:
         found = await self.damage(host)
-        if found is None or found.obstacle:
+        if found is None or found.blocker:
             return
         if isinstance(found, docker_damage.DamagedImages):
             await docker_damage.remove_images(host, found)

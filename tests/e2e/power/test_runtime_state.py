@@ -69,7 +69,7 @@ def test_an_image_that_was_just_pulled_survives(operator: Operator) -> None:
 
 
 def emptied(name: str) -> str:
-    """Return a script that empties a program in all images. A running program cannot be truncated."""
+    """Return a script that empties a binary in all images. A running binary cannot be truncated."""
     found = f"$(find {LAYERS} /var/lib/docker/overlay2/*/diff -type f -name {name})"
     return f"for file in {found}; do rm $file; install /dev/null $file; done"
 

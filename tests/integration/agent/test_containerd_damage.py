@@ -21,7 +21,7 @@ from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.host import Host, bolt, containerd_damage, image_repair
 from kubefort_agent.host.containerd_config import CERTS, CONFIG, CRI
 from kubefort_agent.host.containerd_store import TASKS, Store
-from kubefort_agent.reconcile.damagewatch import RETRY_S, STUCK_S, SURVEY_S, DamageWatch
+from kubefort_agent.reconcile.damagewatch import RETRY_S, SCAN_S, STUCK_S, DamageWatch
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.resources import Image
 from kubefort_agent.resources.runtime_state import ContainerdState
@@ -35,7 +35,7 @@ from tests.support.servers import mirror
 from tests.support.servers.registry import docker_registry
 
 APP, SIBLING, PAUSE = "docker.io/library/app:1", "docker.io/library/sibling:1", "example.org/pause:1"
-PROGRAM = b"#!/bin/sh\n" + bytes(range(256)) * 256
+BINARY = b"#!/bin/sh\n" + bytes(range(256)) * 256
 CONFIGURATION = f"""version = 2
 [plugins."{CRI}"]
 image_pull_with_sync_fs = true
@@ -124,7 +124,7 @@ class Node:
             self.containerd.pull(image)
 
 
-BASE = mirror.tarball({"base": PROGRAM})
+BASE = mirror.tarball({"base": BINARY})
 
 
 @pytest.fixture(params=[*slow("1.6", "1.7"), "2.1"])
@@ -137,14 +137,14 @@ def node(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     host = Host(tmp_path / "root")
     host.source = CoordinatorClient(lambda: None, host.path(ARTIFACTS))
     host.path(ARTIFACTS).mkdir(parents=True)
-    (tmp_path / "pause").write_bytes(PROGRAM)
+    (tmp_path / "pause").write_bytes(BINARY)
     archive.write(archive.Image(PAUSE, ["/pause"], {"pause": tmp_path / "pause"}, {}), file := tmp_path / "pause.tar")
     pause = Artifact("image", "pause", archive.sha256(file), file.stat().st_size, PAUSE)
     file.rename(host.path(ARTIFACTS / pause.sha256))
     with contextlib.ExitStack() as registry:
         url = registry.enter_context(docker_registry(tmp_path, tmp_path / "storage"))
         for name in ("app", "sibling"):
-            layers = [BASE, mirror.tarball({name: PROGRAM})]
+            layers = [BASE, mirror.tarball({name: BINARY})]
             rootfs = {"type": "layers", "diff_ids": [f"sha256:{mirror.sha256(gzip.decompress(x))}" for x in layers]}
             config = {"os": "linux", "architecture": "amd64", "rootfs": rootfs, "config": {"Cmd": [f"/{name}"]}}
             mirror.push(url, f"library/{name}", "1", {"amd64": (json.dumps(config).encode(), layers)})
@@ -169,7 +169,7 @@ async def test_shared_layer_is_unpacked_again_without_a_network(running: Node, h
         damage(file, how)
     images = running.store.images
     assert await running.findings() == []
-    assert [file.read_bytes() for file in running.copies("base")] == [PROGRAM] * 3
+    assert [file.read_bytes() for file in running.copies("base")] == [BINARY] * 3
     assert (running.store.images, running.events) == (images, [reasons.IMAGE_REPAIRED])
 
 
@@ -178,7 +178,7 @@ async def test_application_that_crashes_changes_nothing(running: Node) -> None:
     before = running.store.snapshots
     running.ctr("content", "rm", f"sha256:{mirror.sha256(BASE)}")  # as discard_unpacked_layers does
     running.blob(BASE).unlink(missing_ok=True)
-    assert await running.findings(SURVEY_S) == []
+    assert await running.findings(SCAN_S) == []
     assert (running.store.snapshots, running.events, running.blob(BASE).exists()) == (before, [], False)
 
 
@@ -200,7 +200,7 @@ async def test_image_is_fetched_again_or_named(running: Node, blob: str, registr
         assert (running.store.snapshots, running.events) == (before, [])
     else:
         assert await running.findings() == []
-        assert [file.read_bytes() for file in running.copies("base")] == [PROGRAM] * 3
+        assert [file.read_bytes() for file in running.copies("base")] == [BINARY] * 3
 
 
 async def test_pod_without_a_container_leads_to_a_damaged_manifest(running: Node) -> None:
@@ -215,12 +215,12 @@ async def test_pod_without_a_container_leads_to_a_damaged_manifest(running: Node
 
 async def test_image_of_the_bundle_comes_from_the_hosts_artifacts(running: Node) -> None:
     running.registry.close()
-    (program,) = running.copies("pause")
-    (key,) = (key for key, each in running.store.snapshots.items() if each and each.directory == program.parent)
-    for file in (program, running.host.path(running.store.blob(key))):
+    (binary,) = running.copies("pause")
+    (key,) = (key for key, each in running.store.snapshots.items() if each and each.directory == binary.parent)
+    for file in (binary, running.host.path(running.store.blob(key))):
         damage(file, "truncated")
     assert await running.findings() == []
-    assert [file.read_bytes() for file in running.copies("pause")] == [PROGRAM]
+    assert [file.read_bytes() for file in running.copies("pause")] == [BINARY]
 
 
 @pytest.mark.parametrize("kind", ["container", ""], ids=["running", "not-the-kubelets"])
@@ -234,7 +234,7 @@ async def test_layer_in_use_is_replaced_only_afterwards(running: Node, kind: str
     running.ctr("containers", "rm", user)
     running.host.path(f"/proc/{int(user[:4], 16)}/cgroup").unlink(missing_ok=True)
     assert await running.findings(RETRY_S) == []
-    assert [file.read_bytes() for file in running.copies("base")] == [PROGRAM] * 3
+    assert [file.read_bytes() for file in running.copies("base")] == [BINARY] * 3
 
 
 @contextlib.contextmanager
@@ -288,24 +288,24 @@ async def test_damaged_id_is_replaced_while_containers_run(running: Node) -> Non
     assert len(running.store.containers) == 1
 
 
-@pytest.mark.parametrize("obstacle", ["namespace", "running", *slow("rebuilt", "full-disk")])
-async def test_damaged_database_is_left_alone(node: Node, obstacle: str) -> None:
+@pytest.mark.parametrize("blocker", ["namespace", "running", *slow("rebuilt", "full-disk")])
+async def test_damaged_database_is_left_alone(node: Node, blocker: str) -> None:
     with node.containerd.running():
         await node.fill()
-        if obstacle == "namespace":  # only meta.db knows of it
+        if blocker == "namespace":  # only meta.db knows of it
             node.ctr("images", "import", "--no-unpack", str(ARTIFACTS / node.pause.sha256), namespace="owner")
-        node.container(APP, runs=obstacle == "running")
+        node.container(APP, runs=blocker == "running")
         assert await node.findings() == []
-    if obstacle == "rebuilt":
+    if blocker == "rebuilt":
         node.write("/var/lib/containerd/earlier", "")
         await containerd_damage.state(node.store).move_aside(node.host, [Path("/var/lib/containerd/earlier")], "")
     damage(records := node.host.path(node.store.records_file), "zeros-after-8k")
     with started(node):
-        if obstacle == "full-disk":
+        if blocker == "full-disk":
             (node.containerd.directory / "containerd.log").write_text("containerd: write: no space left on device\n")
         assert await ContainerdState().diff(node.host) == ()
         await node.watch.check_containerd()
-    expected = {"running": [reasons.RUNTIME_NEEDS_REBOOT], "full-disk": []}.get(obstacle, [reasons.CONTAINERD_DAMAGED])
+    expected = {"running": [reasons.RUNTIME_NEEDS_REBOOT], "full-disk": []}.get(blocker, [reasons.CONTAINERD_DAMAGED])
     assert [each.name for each in node.report.status().warnings] == expected
     with pytest.raises(bolt.Damaged):
         bolt.read(records)

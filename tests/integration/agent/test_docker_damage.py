@@ -136,12 +136,12 @@ async def test_damage_to_all_files_is_healed(daemon: Daemon) -> None:
 async def test_what_another_user_has_is_left_alone(daemon: Daemon) -> None:
     with daemon.started(), contextlib.closing(sdk.from_env()) as client:
         client.containers.create(REF)
-        program = daemon.zero("overlay2/*/diff/etcd")
+        binary = daemon.zero("overlay2/*/diff/etcd")
         await daemon.converge()
         assert (found := await STATE.damage(daemon.host)) is not None
-        assert (found.obstacle and found.obstacle.name, program.exists()) == (reasons.DOCKER_IMAGE_DAMAGED, True)
+        assert (found.blocker and found.blocker.name, binary.exists()) == (reasons.DOCKER_IMAGE_DAMAGED, True)
     database = daemon.zero("volumes/metadata.db")
     with daemon.started():
         await STATE.apply(daemon.host)
         assert (found := await STATE.damage(daemon.host)) is not None
-        assert (found.obstacle and found.obstacle.name, database.exists()) == (reasons.DOCKER_DAMAGED, True)
+        assert (found.blocker and found.blocker.name, database.exists()) == (reasons.DOCKER_DAMAGED, True)
