@@ -102,7 +102,7 @@ class ControlPlane:
         here = {f"{prefix}{name}": url for name, url in urls.items() for prefix in ("listen-", "advertise-")}
         here["initial-advertise-peer-urls"] = here.pop("advertise-peer-urls")
         here |= {"listen-metrics-urls": f"http://127.0.0.1:{metrics}", "initial-cluster": f"{NAME}={urls['peer-urls']}"}
-        self.start("etcd", here)
+        self.start("etcd", here | {"initial-cluster-state": "new"})  # on a host, the agent creates the first data
         server = {"etcd-servers": urls["client-urls"], "bind-address": ADDRESS, "endpoint-reconciler-type": "none"}
         await asyncio.to_thread(_connect, client)
         self.start("kube-apiserver", server)
