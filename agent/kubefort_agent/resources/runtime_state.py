@@ -43,7 +43,7 @@ class ContainerdState(Resource):
         store, damage = await containerd_damage.inspect(host)
         if containerd_damage.has_invalid_id(
             host, store
-        ):  # containerd reads it for each request, and then writes a new one
+        ):  # containerd writes a new one at the next request
             await containerd_damage.id_state(store).move_aside(host, [store.id_file], f"{store.id_file} is damaged")
         error = await containerd_damage.failure(host, damage) if damage else ""
         if damage is None or not error or containerd_damage.blocker(host, store, damage, error):
