@@ -35,6 +35,7 @@ WALKED = (
 GROUPS = {
     # The first match counts. A file and the copy that restores it are in different groups.
     "volumes": r"/volumes/kubernetes.io~empty-dir/",
+    "moved aside": r"/kubefort-damaged/|\.damaged\b",
     "operator": r"^/etc/kubefort/kfctl.json",
     "copies": r"^/var/lib/kubefort/(coordinator|secrets|artifacts|snapshots)/|\.copy$",
     "databases": r"^/var/lib/(containerd|docker)/.*\.db$",
