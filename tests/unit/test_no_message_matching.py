@@ -30,7 +30,8 @@ ALLOWED = {
     "hook input .*policy drop",
     "Error wait",
     "created package:",
-    # the format of /proc/pressure
+    # the formats of /proc/net/fib_trie and /proc/pressure
+    r"\|-- ([\d.]+)\n(?: +/\d+ .*\n)*? +/32 host LOCAL",
     r"full avg10=([\d.]+)",
     # kube-proxy's chains in iptables-save, and the position in tomllib's errors
     "nat KUBE-(SERVICES|POSTROUTING)|filter KUBE-(FORWARD|PROXY-FIREWALL)",

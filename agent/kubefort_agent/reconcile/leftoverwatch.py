@@ -1,4 +1,4 @@
-"""Release the pod addresses, and clear the other files, that pods leave for ever after a power cut.
+"""Release the pod addresses, and clear the other files, that pods leave forever after a power cut.
 
 The CNI plugins and the kubelet write these files without fsync, and can clean up only those that are intact.
 """

@@ -86,14 +86,14 @@ class SpecFile:
         return True
 
 
-def mend_records(host: Host) -> list[Path]:
+def repair_records(host: Host) -> list[Path]:
     """Restore the damaged ones of the agent's records that have a copy, and return their paths."""
     edits = (paths.EDITS / each.name for each in host.path(paths.EDITS).glob("*.json"))
-    mended = []
+    repaired = []
     for path in (paths.SPEC, paths.LEDGER, *edits):
         with contextlib.suppress(OSError):  # the agent must start on a full disk
-            mended += [path] if files.mend(host.path(path)) else []
-    return mended
+            repaired += [path] if files.repair_from_copy(host.path(path)) else []
+    return repaired
 
 
 def _refuse_paths(spec: NodeSpec) -> None:

@@ -41,9 +41,7 @@ class ContainerdState(Resource):
 
     async def apply(self, host: Host) -> None:
         store, damage = await containerd_damage.inspect(host)
-        if containerd_damage.has_invalid_id(
-            host, store
-        ):  # containerd writes a new one at the next request
+        if containerd_damage.has_invalid_id(host, store):  # containerd writes a new one at the next request
             await containerd_damage.id_state(store).move_aside(host, [store.id_file], f"{store.id_file} is damaged")
         error = await containerd_damage.failure(host, damage) if damage else ""
         if damage is None or not error or containerd_damage.blocker(host, store, damage, error):

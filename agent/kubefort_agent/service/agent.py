@@ -40,7 +40,7 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.runtimewatch import RuntimeWatch
 from kubefort_agent.reconcile.service_forwarding import ForwardingWatch
 from kubefort_agent.reconcile.servicewatch import ServiceWatch
-from kubefort_agent.reconcile.state import SpecFile, mend_records
+from kubefort_agent.reconcile.state import SpecFile, repair_records
 from kubefort_agent.reconcile.tokenwatch import TokenWatch
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.resources import secret
@@ -70,12 +70,12 @@ class Agent:
         certificate = self._identity / "tls.crt"
         if not certificate.exists():
             raise Unavailable("this host has not joined a fleet", "run `kfctl join` with a token from the coordinator")
-        mended = mend_records(host)
+        repaired = repair_records(host)
         self._specs = SpecFile(host.path(paths.SPEC))
         spec = self._specs.spec  # with a damaged certificate, the agent cannot connect but still manages the host
         self.name = spec.node.name if spec and files.is_torn(certificate.read_bytes()) else common_name(certificate)
         self._report = Report(self.name, root)
-        for path in mended:
+        for path in repaired:
             self._report.event(RESTORED_AT_START, f"{path}: was damaged, and restored from its copy", kind="Warning")
         host.event = lambda reason, message, lines: self._report.event(reason, message, diff=lines, kind="Warning")
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()

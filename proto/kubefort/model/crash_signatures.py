@@ -260,7 +260,7 @@ SIGNATURES: tuple[CrashSignature, ...] = (
     CrashSignature(
         KUBELET,
         r"please drain (this )?node and (delete|remove)",
-        "a checkpoint is damaged or does not fit the host, and the agent has not healed it",
+        "a checkpoint is damaged or no longer matches the host, and the agent has not healed it",
         "on {host}: move the file that the error names out of /var/lib/kubelet    # the kubelet creates a new one",
         "pkg/kubelet/cm/cpumanager/state/state_checkpoint.go",
     ),
@@ -326,7 +326,7 @@ def rejects_checkpoint(errors: Sequence[str], path: str) -> bool:
     """Return whether the kubelet's last errors say that the file at `path` is a checkpoint which it cannot use.
 
     They give the path of a "checkpoint". Or the file is called NAME_state, and they give its name or, as for a state
-    that does not fit the machine, only that of its manager (pkg/kubelet/cm/container_manager_linux.go).
+    that no longer matches the host, only that of its manager (pkg/kubelet/cm/container_manager_linux.go).
     """
     directory, _, name = path.rpartition("/")
     lines = [line for line in errors if path in paths_below(directory, [line]) and _CHECKPOINT.search(line)]

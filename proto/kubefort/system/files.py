@@ -99,12 +99,12 @@ def copy_of(path: Path) -> Path:
 
 
 def write_twice(path: Path, content: bytes, mode: int) -> None:
-    """Write a text file that cannot be rebuilt, and a copy for `mend`. The copy is never the older of the two."""
+    """Write a text file, and first a copy for `repair_from_copy`, so that the copy is never the older one."""
     write(copy_of(path), content, mode)
     write(path, content, mode)
 
 
-def mend(path: Path) -> bool:
+def repair_from_copy(path: Path) -> bool:
     """Restore a torn file from its copy, and return whether that was done. Otherwise make the copy match the file."""
     copy = copy_of(path)
     if not path.exists():

@@ -13,7 +13,7 @@ from kubefort.system import files, paths
 from kubefort_agent.host import Host
 from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.reconcile.ledger import Entry, Ledger
-from kubefort_agent.reconcile.state import SpecFile, mend_records
+from kubefort_agent.reconcile.state import SpecFile, repair_records
 from kubefort_agent.resources import Secret
 from kubefort_agent.service import coordinator_address
 
@@ -36,10 +36,10 @@ def test_spec_and_ledger_are_restored_from_their_copies(host: Host, damage: Dama
     records = [paths.SPEC, paths.LEDGER]
     for path in records if copies_first else ():
         damage(host.path(files.copy_of(path)))
-    assert mend_records(host) == []
+    assert repair_records(host) == []
     for path in records:
         damage(host.path(path))
-    assert mend_records(host) == records
+    assert repair_records(host) == records
     assert SpecFile(host.path(paths.SPEC)).spec == SPEC
     assert "file a" in Ledger(host.path(paths.LEDGER))
 
