@@ -54,9 +54,9 @@ def _build(target: Path) -> None:
         (root / "entrypoint").write_text(ENTRYPOINT)
         (root / "etc/passwd").write_text(f"postgres:x:{USER}:{USER}::{VOLUME}:/bin/sh\n")
         own = f"/usr/lib/postgresql/{MAJOR}"
-        programs = [*(f"{own}/bin/{name}" for name in BINARIES), *(f"{own}/lib/{name}" for name in MODULES)]
-        linked = "".join(run("chroot", root, "/lib64/ld-linux-x86-64.so.2", "--list", each) for each in programs)
-        named = (*programs, *re.findall(r"(/\S+) \(0x", linked), "/entrypoint", "/etc/passwd", "/usr/bin/busybox")
+        binaries = [*(f"{own}/bin/{name}" for name in BINARIES), *(f"{own}/lib/{name}" for name in MODULES)]
+        linked = "".join(run("chroot", root, "/lib64/ld-linux-x86-64.so.2", "--list", each) for each in binaries)
+        named = (*binaries, *re.findall(r"(/\S+) \(0x", linked), "/entrypoint", "/etc/passwd", "/usr/bin/busybox")
         files = [root / name.lstrip("/") for name in (*named, "/usr/share/zoneinfo/Etc/UTC")]
         files += [path for path in (root / f"usr/share/postgresql/{MAJOR}").rglob("*") if path.is_file()]
         applets = run(root / "usr/bin/busybox", "--list").split()

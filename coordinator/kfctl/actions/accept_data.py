@@ -12,7 +12,7 @@ from kubefort.model.operation import AcceptDataArguments
 
 from kfctl.actions.operation import perform
 from kfctl.cli.options import Output
-from kfctl.local import this_host
+from kfctl.local import disks
 from kfctl.output.formatting import print_result
 
 _NEXT = {
@@ -26,7 +26,7 @@ async def accept_disks(
     config: Path, host: str, timeout: float, dry_run: bool, output: Output, ask: Callable[[str], None] | None
 ) -> None:
     """Accept the disks of `host`. If that is this host, no coordinator is needed: it may be waiting for a disk too."""
-    local, missing = this_host.missing_data()
+    local, missing = disks.missing_data()
     if host != local or not missing:
         return await perform(config, "accept-data", AcceptDataArguments(host), timeout, dry_run, output, ask)
     require_acceptable(host, missing.values())
@@ -37,9 +37,9 @@ async def accept_disks(
         return print_result(output, f"would accept {', '.join(directories)}", "dry-run", directories=directories)
     if ask is not None:
         ask(f"Accept the data on {host}?")
-    disks = Disks()
+    found = Disks()
     for name in missing:
-        disks.forget(name)
+        found.forget(name)
     steps = [text.format(host=host) for name, text in _NEXT.items() if name in missing] or ["run `kfctl doctor`"]
     text = "\n".join((f"Accepted {', '.join(directories)}.", *(f"Next, {each}." for each in steps)))
     return print_result(output, text, "succeeded", directories=directories)

@@ -30,7 +30,7 @@ from kfctl.actions.adopt_pods import EDITS_CHECK
 from kfctl.actions.init import join_command, join_first
 from kfctl.api.client import Client
 from kfctl.cli.options import Output
-from kfctl.local import coordinator_setup, this_host
+from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.output.formatting import print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -60,7 +60,7 @@ class AdoptOptions:
 async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Output) -> None:
     """Read the cluster, set up a coordinator here, and follow the operation."""
     this_host.require_root("adopt")
-    this_host.require_data()
+    disks.require_data()
     bundles.require_for_this_host(options.bundles)
     found, host = await _read_cluster(), this_host.hostname()
     text = kubectl_yaml.dump(cluster_file(found), sort_keys=False)

@@ -9,7 +9,7 @@ import click
 from kubefort.errors import InvalidInput
 
 from kfctl.cli.options import Output
-from kfctl.local import coordinator_setup, this_host
+from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.output.formatting import print_result
 
 TIMEOUT_S = 7200.0
@@ -22,7 +22,7 @@ async def save(file: Path, recipients: tuple[str, ...], dry_run: bool, output: O
         print_result(output, f"would save an etcd snapshot and the coordinator to {file}", "dry-run", file=str(file))
         return
     this_host.require_root("backup")
-    this_host.require_data("coordinator")
+    disks.require_data("coordinator")
     if wrong := [each for each in recipients if not each.startswith("age1")]:
         found = "a private key" if wrong[0].startswith("AGE-SECRET-KEY-") else f'"{wrong[0]}"'
         raise InvalidInput(f"--recipient is {found}, expected an age public key (age1...)", "run `age-keygen -y FILE`")

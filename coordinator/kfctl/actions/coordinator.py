@@ -11,7 +11,7 @@ from kubefort.model.operation import StoreArguments
 from kfctl.actions import backup, leaderless
 from kfctl.actions.operation import perform
 from kfctl.cli.options import Output
-from kfctl.local import coordinator_setup, this_host
+from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.output.formatting import print_result
 
 
@@ -23,7 +23,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
         print_result(output, text, "dry-run", address=address, file=str(file))
         return
     this_host.require_root("coordinator restore")
-    this_host.require_data("state", "coordinator")
+    disks.require_data("state", "coordinator")
     secret = backup.secret_to_decrypt(identity)
     failure = "cannot restore the coordinator"
     await coordinator_setup.call(failure, "restore", str(file.absolute()), "--address", address, stdin=f"{secret}\n")

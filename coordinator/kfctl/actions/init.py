@@ -38,7 +38,7 @@ from kfctl.api.client import Client
 from kfctl.bundle.patches import Patches
 from kfctl.cli.options import Output
 from kfctl.cli.source_options import Sources
-from kfctl.local import coordinator_setup, kubectl, this_host
+from kfctl.local import coordinator_setup, disks, kubectl, this_host
 from kfctl.local.enrolment import JoinTarget, enrol, enrolled, own_state, same_cluster, start_agent
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -55,7 +55,7 @@ NO_WORKLOAD_HOST = (
 async def init(options: InitOptions, timeout: float, output: Output) -> None:
     """Set up the coordinator, add the bundles, start the bootstrap, enrol this host, and follow the operation."""
     this_host.require_root("init")
-    this_host.require_data()
+    disks.require_data()
     report = reporter(output)
     try:
         with this_host.exclusive_lock("init", "wait for it to finish, or run `kfctl operation watch`"):

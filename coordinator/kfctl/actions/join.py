@@ -15,7 +15,7 @@ from kubefort.pki import fleet_ca, identity
 from kubefort.system.retry import backoff
 
 from kfctl.cli.options import Output
-from kfctl.local import enrolment, kubectl, this_host
+from kfctl.local import disks, enrolment, kubectl, this_host
 from kfctl.local.enrolment import JoinTarget, Member, can_verify, enrol, enrolled, own_state, own_states, start_agent
 from kfctl.output.formatting import duration, print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
@@ -81,7 +81,7 @@ async def _own_address(options: JoinOptions) -> str:
 async def join(options: JoinOptions, timeout: float, output: Output) -> None:
     """Enrol this host, start the agent, and follow the host's operation until it finishes."""
     this_host.require_root("join")
-    this_host.require_data("config", "state")
+    disks.require_data("config", "state")
     name = this_host.hostname()
     report = reporter(output)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from kubefort.diagnosis.hosts import missing_data
 from kubefort.model.health import Problem, Reason
 
-from kfctl.local import this_host
+from kfctl.local import disks
 
 
 def local_missing_data() -> list[Problem]:
     """Report this host's missing disks. Neither the agent nor the coordinator can if it is waiting for one itself."""
-    host, missing = this_host.missing_data()
+    host, missing = disks.missing_data()
     return [missing_data(host, each) for each in missing.values()]
 
 

@@ -13,14 +13,14 @@ from kubefort.pki import enrolment_state
 from kubefort.system import files, paths
 from kubefort.system.retry import backoff, within
 
-from kfctl.local import coordinator_setup, this_host
+from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.local.enrolment import AGENT
 
 
 async def clean(timeout: float) -> None:
     """Give the agent an "absent" spec, wait until it has removed all its resources, then delete the enrolment."""
     this_host.require_root("reset --local")
-    this_host.require_data("config", "state")
+    disks.require_data("config", "state")
     await this_host.stop_service(AGENT)
     if _owns_something():
         _write_absent_spec()

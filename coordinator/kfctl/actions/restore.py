@@ -30,7 +30,7 @@ from kfctl.actions.init import check_host, join_first
 from kfctl.api.client import Client
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
-from kfctl.local import coordinator_setup, kubectl, staging, this_host
+from kfctl.local import coordinator_setup, disks, kubectl, staging, this_host
 from kfctl.local.enrolment import enrolled
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
@@ -62,7 +62,7 @@ def restore(
 ) -> None:
     """Check, ask and restore, or continue an earlier run. Call this outside the event loop, as for a download."""
     this_host.require_root("restore")
-    this_host.require_data()
+    disks.require_data()
     with (
         contextlib.closing(reporter(output)) as report,
         this_host.exclusive_lock("restore", "wait for it to finish, or run `kfctl operation watch`"),

@@ -14,9 +14,7 @@ from pathlib import Path
 
 from kubefort.config.validation import address as parse_address
 from kubefort.config.validation import check_host_name
-from kubefort.disks import Disks
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model.disks import MissingData
 from kubefort.model.status import Facts
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
@@ -30,21 +28,6 @@ def require_root(what: str) -> None:
     """Raise Refused unless kfctl runs as root."""
     if os.geteuid() != 0:
         raise Refused(f"`kfctl {what}` changes this host and must run as root", f"run `sudo kfctl {what}`")
-
-
-def missing_data() -> tuple[str, dict[str, MissingData]]:
-    """Return this host's name and its directories whose disks are missing (see kubefort.disks). Only root can tell."""
-    disks = Disks()
-    name = next((each.host for each in disks.records.values()), "")
-    return name, disks.missing() if os.geteuid() == 0 else {}
-
-
-def require_data(*names: str) -> None:
-    """Raise Refused if one of the named directories, or else any, is missing: this host only looks like a new one."""
-    host, missing = missing_data()
-    for name, each in missing.items():
-        if name in names or not names:
-            raise Refused(each.summary, f"mount the disk; if its data is lost, run `kfctl accept-data {host}`")
 
 
 @contextlib.contextmanager

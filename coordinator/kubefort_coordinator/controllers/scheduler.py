@@ -125,7 +125,7 @@ async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTE
         coordinator.audit.flush()  # collects the entries of local commands
         with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
             await etcd_data.watch(coordinator)
-        # With unexpected data, even a rebuild does harm: the member that does not fit may have the only good data.
+        # With unexpected data, even a rebuild does harm: the member that fails may have the only good data.
         if (record := coordinator.records.cluster()) is not None and (record.unconfirmed or record.data_problem):
             continue
         for kind, due in JOBS:

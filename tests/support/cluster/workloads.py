@@ -31,9 +31,9 @@ def deployment(name: str, replicas: int, container: Mapping[str, Any], **pod: An
 
 def roll(operator: Operator, registry: Registry, release: int) -> str:
     """Start to roll `rolling` to a new image and to replace the pods of `churn`. Return the image's reference."""
-    program = f"#!/bin/sh\necho release {release}\nexec httpd -f -p 8080 -h /www\n".encode()
+    script = f"#!/bin/sh\necho release {release}\nexec httpd -f -p 8080 -h /www\n".encode()
     base = bundle.ensure(operator.version) / "images/busybox.tar"
-    image = registry.push(base, "rolling", str(release), {"serve": program})
+    image = registry.push(base, "rolling", str(release), {"serve": script})
     rolling = {
         "image": image,
         "command": ["/serve"],

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kfctl.actions import accept_data
-from kfctl.local import this_host
+from kfctl.local import disks as local_disks
 from kubefort.disks import Directory, Disks
 from kubefort.system.paths import STATE
 
@@ -21,7 +21,7 @@ def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeDisks:
     disks.mount("a", str(STATE))
     Disks(disks.root).remember("cp1", Directory("state", STATE, ("agent",)))
     disks.unmount(str(STATE))
-    for module in (this_host, accept_data):
+    for module in (local_disks, accept_data):
         monkeypatch.setattr(module, "Disks", lambda: Disks(disks.root))
     monkeypatch.setattr("os.geteuid", lambda: 0)
     return disks
