@@ -77,7 +77,7 @@ class SaveSnapshot(_TimedPhase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         orders = coordinator.shutdown
         if orders.leaderless:
-            return Done("no snapshot was saved, because no coordinator is the leader")
+            return Done("no snapshot, because no coordinator is the leader")
         if orders.countdown is not None and orders.countdown.step == "prepare":  # else an earlier leader was past this
             coordinator.records.require_bootstrapped_cluster()
             await snapshots.create(coordinator, series=retention.BEFORE_SHUTDOWN)
@@ -252,7 +252,7 @@ def _wait_for(names: list[str]) -> Outcome:
 
 def _problems(coordinator: Coordinator) -> tuple[str, ...]:
     """Return the hosts that have not confirmed the last step, and what went wrong on the others."""
-    found = {each.name: _progress(coordinator, each.name) for each in coordinator.records.hosts()}
+    found = {name: _progress(coordinator, name) for name in sorted(each.name for each in coordinator.records.hosts())}
     lines = []
     if unaware := [name for name, progress in found.items() if progress is None]:
         lines.append(f"did not answer, and may still be running: {format_names(unaware)}")
