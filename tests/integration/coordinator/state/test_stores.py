@@ -276,7 +276,7 @@ async def test_replica_refuses_etcd_with_older_data(hosts: Hosts) -> None:
     store.put("host", "a", b"2")
     await store.durable()
     hosts.keys.write({}, {etcd.HEAD: older})
-    with pytest.raises(KubefortError, match="older than"):
+    with pytest.raises(KubefortError, match="store sqlite --force"):
         store.catch_up()
 
 
