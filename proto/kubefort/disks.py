@@ -22,12 +22,14 @@ from kubefort.model.disks import MissingData
 from kubefort.model.document import Document, decode, encode
 from kubefort.system import files
 from kubefort.system.mounts import Mounts
-from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, MANIFESTS
+from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, MANIFESTS, STATE
 
 MARKER = ".kubefort-disk"
 WAITING = 75
 """The exit code of `kubefort-agent wait-for-disks` if a disk is still missing (EX_TEMPFAIL)."""
 
+_ETCD_STARTED = STATE / "units/etcd.yaml"
+"""The agent's record of an adopted manifest. Unlike the record of etcd's directory, it outlasts `kfctl accept-data`."""
 _ETCD_MARKER = f"member/{MARKER}"
 _CONTENT = {
     "config": "agent.yaml",
@@ -98,14 +100,21 @@ class Disks:
         number = self._number(record)
         if number is not None and number >= record.number:
             return None
-        if number is None and os.path.exists(self._local(directory.path / _CONTENT[directory.name])):
-            return None
         mount = self._mounts.holding(real)
+        unmounted = mount != record.mount and Path(record.mount).is_relative_to(mount)
+        # What lies under a mount point may be from before the disk, unless it has a file that only Kubefort writes.
+        may_be_stale = unmounted and real == record.real and directory.name != "etcd"
+        if (
+            number is None
+            and not may_be_stale
+            and os.path.exists(self._local(directory.path / _CONTENT[directory.name]))
+        ):
+            return None
         if (real, mount) == (record.real, record.mount) and self._is_known(mount):
             return None  # the disk is here, so the directory was deleted or replaced
         if real != path and not os.path.isdir(self._local(real)):
             return MissingData(path, record.mount if real == record.real and mount != record.mount else real, "Link")
-        if mount != record.mount and Path(record.mount).is_relative_to(mount):
+        if unmounted:
             return MissingData(path, record.mount, "Unmounted")
         return MissingData(path, mount if real == path else real, "Empty" if number is None else "Other")
 
@@ -175,7 +184,8 @@ def etcd_can_found(root: Path) -> bool:
         manifest = (root / MANIFESTS.relative_to("/") / "etcd.yaml").read_bytes()
     except OSError:
         return False
-    return b"initial-cluster-state=existing" not in manifest and "etcd" in Disks(root).records
+    is_managed = (root / _ETCD_STARTED.relative_to("/")).exists() or "etcd" in Disks(root).records
+    return is_managed and b"initial-cluster-state=existing" not in manifest
 
 
 def etcd_would_found(root: Path) -> bool:

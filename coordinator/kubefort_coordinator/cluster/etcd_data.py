@@ -67,7 +67,7 @@ async def require_expected(coordinator: Coordinator, etcd: EtcdClient) -> None:
 
 async def _problem(record: ClusterRecord, etcd: EtcdClient) -> str:
     """Return how etcd's data differs from what the record expects, or "" if it does not."""
-    if not record.revision_time:
+    if not record.data_id or not record.revision_time:
         return ""
     marker = await etcd.entry(PREFIX + record.data_id)
     if marker is None:

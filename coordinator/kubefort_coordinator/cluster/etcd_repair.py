@@ -9,6 +9,7 @@ from kubefort.model.crash_signatures import CrashSignature, explain
 from kubefort.model.etcd_copies import LIMIT_REACHED
 from kubefort.model.etcd_operation import DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
+from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.clients.etcd.quorum import MemberHealth, remove_blocker
 from kubefort_coordinator.context import Coordinator
@@ -36,7 +37,10 @@ def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
 def waits_for_disk(coordinator: Coordinator, host: str) -> bool:
     """Return whether a host last reported a missing disk. Its member's data may be intact, whatever etcd has logged."""
     status = coordinator.sessions.session(host).status
-    return status is not None and bool(status.pending_with(reasons.DATA_MISSING))
+    if status is None:
+        return False
+    lacks_etcd = any(each.directory == str(ETCD_DATA) for each in status.missing_data)  # also during a new pass
+    return lacks_etcd or bool(status.pending_with(reasons.DATA_MISSING))
 
 
 def may_be_alive(coordinator: Coordinator, host: str) -> bool:

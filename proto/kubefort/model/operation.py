@@ -236,9 +236,13 @@ class ConfirmRestoreArguments(Document, frozen=True):
 
 
 class AcceptDataArguments(Document, frozen=True):
-    """Let a host go on with the disks that it has now, although data is missing from them."""
+    """Let a host go on with the disks that it has now, although data is missing from them.
+
+    The coordinator fills in the `directories` that are missing when the operation starts.
+    """
 
     host: str
+    directories: tuple[str, ...] = ()
 
 
 class ForceSyncArguments(Document, frozen=True):

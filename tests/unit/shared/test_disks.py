@@ -6,8 +6,10 @@ import shutil
 from pathlib import Path
 
 import pytest
-from kubefort.disks import MARKER, Directory, Disks
-from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, KUBELET
+from kubefort.disks import MARKER, Directory, Disks, etcd_would_found
+from kubefort.system import files
+from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, KUBELET, MANIFESTS
+from kubefort_agent.resources.starts import RECORDS
 
 from tests.support.agent.disks import FakeDisks
 
@@ -93,6 +95,24 @@ def test_data_is_recognized_without_its_marker_but_a_new_log_is_not(disks: FakeD
     assert missing(disks) == [("Unmounted", DATA)]
     shutil.copytree(disks.disk("a") / "member", disks.path(f"{DATA}/member"), dirs_exist_ok=True)
     assert missing(disks) == []
+
+
+def test_files_from_before_the_disk_are_not_the_data(disks: FakeDisks) -> None:
+    disks.path(KUBELET).mkdir(parents=True)
+    disks.path(KUBELET / "config.yaml").touch()
+    disks.mount("a", str(KUBELET))
+    use(disks, Directory("kubelet", KUBELET))
+    disks.unmount(str(KUBELET))
+    assert missing(disks) == [("Unmounted", str(KUBELET))]
+
+
+def test_adopted_founder_is_held_back_after_its_new_disk_is_accepted(disks: FakeDisks) -> None:
+    files.write(disks.path(MANIFESTS / "etcd.yaml"), "--initial-cluster=cp1=https://192.0.2.1:2380")
+    assert not etcd_would_found(disks.root), "this etcd is not Kubefort's"
+    files.write(disks.path(RECORDS / "etcd.yaml"), "digest")
+    use(disks)
+    Disks(disks.root).forget("etcd")
+    assert etcd_would_found(disks.root)
 
 
 def test_replaced_disk_is_missing_until_accepted_and_then_the_old_one_is(disks: FakeDisks) -> None:

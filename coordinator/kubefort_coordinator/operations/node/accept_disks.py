@@ -16,8 +16,9 @@ from kubefort_coordinator.engine.phase import DONE, Outcome, Phase, Wait
 
 @dataclass(frozen=True)
 class AcceptDisks(Phase):
-    """Accept the losses that the host reports, and wait until the host no longer reports them."""
+    """Accept the loss of `directories`, and wait until the host no longer reports it. A later loss is not accepted."""
 
+    directories: tuple[str, ...] = ()
     name: ClassVar[str] = "accept-disks"
     deadline: ClassVar[float] = 300.0
 
@@ -29,6 +30,7 @@ class AcceptDisks(Phase):
         missing = _missing(coordinator, self.host)
         if missing is None:
             return Wait(f"the agent on {self.host} to connect")
+        missing = tuple(each for each in missing if each.directory in self.directories)
         require_acceptable(self.host, missing)
         coordinator.publisher.update_host(self.host, accepted_data=tuple(each.token for each in missing))
         return Wait(f"{self.host} to accept {', '.join(each.directory for each in missing)}") if missing else DONE
@@ -52,8 +54,13 @@ def check(arguments: AcceptDataArguments, coordinator: Coordinator) -> None:
     require_acceptable(host, missing)
 
 
+def resolve(arguments: AcceptDataArguments, coordinator: Coordinator) -> AcceptDataArguments:
+    missing = _missing(coordinator, arguments.host) or ()
+    return AcceptDataArguments(arguments.host, tuple(each.directory for each in missing))
+
+
 def phases(arguments: AcceptDataArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    return (AcceptDisks(arguments.host),)
+    return (AcceptDisks(arguments.host, directories=arguments.directories),)
 
 
 OPERATION_TYPE = OperationType(
@@ -62,6 +69,7 @@ OPERATION_TYPE = OperationType(
     title=lambda arguments: f"Accept the data on {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
+    resolve=resolve,
     satisfied=lambda arguments, coordinator: _missing(coordinator, arguments.host) == (),
     check=check,
     warnings=lambda arguments, coordinator: tuple(each.loss for each in _missing(coordinator, arguments.host) or ()),
