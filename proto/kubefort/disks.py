@@ -104,11 +104,8 @@ class Disks:
         unmounted = mount != record.mount and Path(record.mount).is_relative_to(mount)
         # What lies under a mount point may be from before the disk, unless it has a file that only Kubefort writes.
         may_be_stale = unmounted and real == record.real and directory.name != "etcd"
-        if (
-            number is None
-            and not may_be_stale
-            and os.path.exists(self._local(directory.path / _CONTENT[directory.name]))
-        ):
+        content = self._local(directory.path / _CONTENT[directory.name])
+        if number is None and not may_be_stale and os.path.exists(content):
             return None
         if (real, mount) == (record.real, record.mount) and self._is_known(mount):
             return None  # the disk is here, so the directory was deleted or replaced

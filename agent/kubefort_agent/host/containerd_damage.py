@@ -31,6 +31,9 @@ from kubefort_agent.host.host import Host
 USERS = STATE / "units/containerd-namespaces"
 """Has a file for each namespace of another user, because a damaged database no longer tells."""
 DOCKER_NAMESPACE = "moby"
+_BESIDE_THE_KUBELET = f"{NAMESPACE} without the kubelet"
+"""Stands for the user of `nerdctl --namespace k8s.io run`."""
+_OWN_CONTAINERS = "kubefort-"
 
 
 @dataclass(frozen=True)
@@ -57,7 +60,10 @@ async def inspect(host: Host) -> tuple[Store, Damage | None]:
 
 def _damage(host: Host, store: Store) -> Damage | None:
     try:
-        lost = [key for key, each in store.snapshots.items() if each is None]
+        # A cut during a pull can leave a key that nothing uses. containerd collects that by itself.
+        used = {each.snapshot for each in store.containers}
+        unknown = (key for key, each in store.snapshots.items() if each is None)
+        lost = [key for key in unknown if key in used or key.startswith("sha256:")]
         store.numbered  # noqa: B018 - it is not read above if there are no snapshots
     except bolt.Damaged as error:
         is_records = error.path == host.path(store.records_file)
@@ -99,7 +105,10 @@ async def failure(host: Host, damage: Damage) -> str:
 def blocker(host: Host, store: Store, damage: Damage, error: str) -> Check | None:
     """Return the finding that says why the agent must not rebuild containerd's data now, or None if it may."""
     running = store.running()
-    elsewhere = sorted({*other_users(host, store), *running.values()} - {NAMESPACE})
+    active = {*running.values()} - {NAMESPACE}
+    if DOCKER_NAMESPACE in active and not docker_damage.other_users(host):
+        active.remove(DOCKER_NAMESPACE)
+    elsewhere = sorted(other_users(host, store) | active)
     name = reasons.CONTAINERD_DAMAGED
     if elsewhere:
         why = f"others use this containerd (namespace {', '.join(elsewhere)})"
@@ -141,6 +150,8 @@ def other_users(host: Host, store: Store) -> set[str]:
         runs_containers = set(files.visible(host.path(store.home / TASKS)))
     else:
         found -= runs_containers & {DOCKER_NAMESPACE}
+        if any(not each.kind and not each.id.startswith(_OWN_CONTAINERS) for each in store.containers):
+            found.add(_BESIDE_THE_KUBELET)
     with contextlib.suppress(KubefortError):
         found |= {key.partition("/")[0] for key in store.numbered}
     if DOCKER_NAMESPACE in runs_containers and not docker_damage.other_users(host):

@@ -31,7 +31,8 @@ SNAPSHOTTERS = {"overlayfs": "fs", "native": ""}
 """The snapshotters that keep plain directories → where a snapshot's directory has its files."""
 
 _COMMITTED = b"\x03"
-_IN_A_POD = re.compile(r"kubepods.*?([0-9a-f]{64})")
+_IN_A_POD = re.compile(r"^.*?kubepods.*?([0-9a-f]{64})", re.MULTILINE)
+"""Only the outermost container is containerd's: a pod can run a cluster of its own, as with kind."""
 
 
 @dataclass(frozen=True)

@@ -214,10 +214,11 @@ def _built_on(store: Store, layer: str) -> list[str]:
 
 
 def _check_unused(store: Store, keys: list[str]) -> None:
+    running = store.running()
     for container in (each for each in store.containers if each.snapshot in keys):
         if not container.kind:
             raise InUse(f"the container {container.id}, which is not the kubelet's, uses its files")
-        if store.is_running(container.id):
+        if container.id in running:
             raise InUse(f"the container {container.id[:13]} ({container.image}) still runs from its files")
     for key in keys:
         if not _DISPOSABLE.fullmatch(key):

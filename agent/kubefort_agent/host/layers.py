@@ -117,10 +117,15 @@ def _has_lost_data(directory: str, recorded_bytes: int) -> bool:
         used[each.st_ino] = 512 * each.st_blocks
         if stat.S_ISREG(each.st_mode) and each.st_mode & 0o111:
             has_empty |= not each.st_size
-            with open(path, "rb") as file:
-                if file.read(16) == bytes(16):
-                    return True
+            if each.st_size and _is_all_zeros(path):
+                return True
     return has_empty and sum(used.values()) + 512 * os.stat(directory).st_blocks < recorded_bytes
+
+
+def _is_all_zeros(path: str) -> bool:
+    """Zeros at the start are not enough: a disk image has them, and may be marked as executable."""
+    with open(path, "rb") as file:
+        return not any(block.strip(b"\0") for block in iter(lambda: file.read(4096), b""))
 
 
 def _answer(requests: list[Any]) -> list[Any]:

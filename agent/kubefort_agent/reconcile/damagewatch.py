@@ -32,8 +32,8 @@ INTERVAL_S = 5.0
 """Between checks. A check reads nothing while containerd's data stays the same."""
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
-RETRY_S = 30.0
-"""Until a repair that failed is tried again."""
+RETRY_S, MAX_RETRY_S = 30.0, 300.0
+"""Until a repair that failed is tried again. The pause doubles, because each attempt may count against a pull quota."""
 SCAN_S = 60.0
 """After this long, the agent looks once for emptied files in all images: a container can run in spite of them."""
 
@@ -57,6 +57,7 @@ class DamageWatch:
         self._seen: dict[tuple[str, str], float] = {}  # (sign of trouble, image) → when it was first seen
         self._verified: set[tuple[str, str]] = set()
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
+        self._pauses: dict[str, float] = {}  # image with a finding → the last pause
         self._unknown: set[str] = set()
 
     async def run(self) -> None:
@@ -144,13 +145,19 @@ class DamageWatch:
                 continue
             with self._unless_unreadable(image):
                 finding = await self._repair.repair(store, image, spec.running.artifacts)
-                self._findings.pop(image, None)
-                self._findings |= {image: (finding, self._clock() + RETRY_S)} if finding else {}
+                self._note(image, finding)
             self._verified.update(key for key in ripe if key[1] == image)
             store = (await containerd_damage.inspect(self._host))[0]
             if self._repair.count > repairs:  # damage rarely comes alone
                 due += present - {*due}
         self._report.warn("damaged images", tuple(finding for finding, _ in self._findings.values())[:10])
+
+    def _note(self, image: str, finding: Check | None) -> None:
+        is_repeated = self._findings.pop(image, None) is not None
+        self._pauses = {each: pause for each, pause in self._pauses.items() if each in self._findings or each == image}
+        if finding is not None:
+            self._pauses[image] = min(2 * self._pauses[image], MAX_RETRY_S) if is_repeated else RETRY_S
+            self._findings[image] = finding, self._clock() + self._pauses[image]
 
     @contextlib.contextmanager
     def _unless_unreadable(self, image: str) -> Iterator[None]:

@@ -18,10 +18,14 @@ TOLERANCE_S = BACKDATED.total_seconds()
 
 
 class Comparison(NamedTuple):
-    """The names of the connected hosts whose clocks are within TOLERANCE_S of the coordinator's, and of the others."""
+    """The names of the connected hosts whose clocks are within TOLERANCE_S of the coordinator's, and of the others.
+
+    `own` is the host that shares the coordinator's clock, and so confirms nothing, unless it is the only host.
+    """
 
     agree: list[str]
     differ: list[str]
+    own: str = ""
 
     @property
     def disputed(self) -> bool:
@@ -31,13 +35,14 @@ class Comparison(NamedTuple):
     @property
     def confirmed(self) -> bool:
         """Whether a host confirms the clock, and most do not contradict it. None connects if it is years ahead."""
-        return bool(self.agree) and not self.disputed
+        return any(name != self.own for name in self.agree) and not self.disputed
 
 
 def compare(coordinator: Coordinator) -> Comparison:
     """Compare the clocks, as of each host's last report."""
-    found = Comparison([], [])
-    for host in coordinator.records.hosts():
+    hosts, address = coordinator.records.hosts(), coordinator.records.settings().address
+    found = Comparison([], [], next((host.name for host in hosts if host.address == address and len(hosts) > 1), ""))
+    for host in hosts:
         session = coordinator.sessions.session(host.name)
         if session.connections and session.is_current and session.status and session.status.facts.time:
             agrees = abs(session.status.facts.time - session.last_seen) <= TOLERANCE_S

@@ -288,13 +288,13 @@ async def test_damaged_id_is_replaced_while_containers_run(running: Node) -> Non
     assert len(running.store.containers) == 1
 
 
-@pytest.mark.parametrize("blocker", ["namespace", "running", *slow("rebuilt", "full-disk")])
+@pytest.mark.parametrize("blocker", ["namespace", "running", *slow("nerdctl", "rebuilt", "full-disk")])
 async def test_damaged_database_is_left_alone(node: Node, blocker: str) -> None:
     with node.containerd.running():
         await node.fill()
         if blocker == "namespace":  # only meta.db knows of it
             node.ctr("images", "import", "--no-unpack", str(ARTIFACTS / node.pause.sha256), namespace="owner")
-        node.container(APP, runs=blocker == "running")
+        node.container(APP, "" if blocker == "nerdctl" else "container", runs=blocker == "running")
         assert await node.findings() == []
     if blocker == "rebuilt":
         node.write("/var/lib/containerd/earlier", "")
@@ -314,3 +314,17 @@ async def test_damaged_database_is_left_alone(node: Node, blocker: str) -> None:
 async def test_container_that_containerd_has_forgotten_is_named(running: Node) -> None:
     running.ctr("containers", "rm", running.container(APP, runs=True))
     assert await running.findings() == [reasons.RUNTIME_NEEDS_REBOOT]
+
+
+async def test_cluster_inside_a_pod_is_not_taken_for_a_forgotten_container(running: Node) -> None:
+    outer = running.container(APP, runs=True)
+    running.write("/proc/7/cgroup", f"0::/kubepods/pod/{outer}/kubelet/kubepods/pod/{'a' * 64}\n")
+    assert await running.findings() == []
+
+
+async def test_executable_that_only_starts_with_zeros_is_not_damage(running: Node) -> None:
+    for file in running.copies("base"):
+        file.write_bytes(bytes(32768) + b"CD001")
+        file.chmod(0o755)
+    running.blob(BASE).unlink()  # so that nothing can be compared
+    assert (await running.findings(SCAN_S), running.events) == ([], [])

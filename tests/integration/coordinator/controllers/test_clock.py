@@ -16,7 +16,7 @@ from kubefort.pki import identity
 from kubefort_coordinator.cluster import clocks, fleet_view, power_guards
 from kubefort_coordinator.controllers import clock, scheduler
 from kubefort_coordinator.operations.certs import rotate_fleet_ca
-from kubefort_coordinator.state.records import RebootState
+from kubefort_coordinator.state.records import RebootState, Settings
 from msgspec.structs import replace
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
@@ -65,6 +65,15 @@ async def test_times_from_a_clock_that_was_ahead_do_not_outlast_it(fleet: Fleet)
         fleet.report(name)
     assert scheduler.rotation_due(coordinator)
     assert power_guards.has_reported(coordinator, "w1", host.power.off_at)
+
+
+async def test_the_coordinators_own_host_does_not_confirm_its_clock(fleet: Fleet) -> None:
+    records = fleet.coordinator.records
+    records.put_settings(Settings(records.require_host("cp1").address))
+    report(fleet, fleet.now, "cp1")
+    assert not clocks.compare(fleet.coordinator).confirmed
+    report(fleet, fleet.now, "w1")
+    assert clocks.compare(fleet.coordinator).confirmed
 
 
 @pytest.mark.parametrize(("behind_s", "hosts_behind_s"), [(2 * HOUR, 0.0), (2 * HOUR, None), (5 * YEAR, 5 * YEAR)])

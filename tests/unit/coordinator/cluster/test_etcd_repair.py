@@ -79,7 +79,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 async def test_member_whose_disk_is_missing_is_rebuilt_only_after_that_is_accepted(cluster: Cluster) -> None:
-    coordinator, phase = cluster.coordinator, accept_disks.AcceptDisks("cp2")
+    coordinator, phase = cluster.coordinator, accept_disks.AcceptDisks("cp2", directories=("/var/lib/etcd",))
     cluster.ended["cp2"] = LOST
     cluster.missing["cp2"] = MissingData("/var/lib/etcd", "/var/lib/etcd", "Configured", "a")
     assert cluster.due() == ""
@@ -89,6 +89,8 @@ async def test_member_whose_disk_is_missing_is_rebuilt_only_after_that_is_accept
         accept_disks.check(AcceptDataArguments("cp2"), coordinator)
     cluster.missing["cp2"] = MissingData("/var/lib/etcd", "/var/lib/etcd", "Empty", "b")
     assert cluster.due() == ""
+    earlier = accept_disks.AcceptDisks("cp2", directories=("/var/lib/kubelet",))
+    assert (await earlier.run(coordinator), cluster.due()) == (DONE, ""), "the operator has not seen this loss"
     assert isinstance(await phase.run(coordinator), Wait)
     assert cluster.due() == "cp2"
     assert await phase.run(coordinator) == DONE
