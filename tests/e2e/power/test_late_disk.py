@@ -92,7 +92,8 @@ def empty_lab(lab: Lab) -> Lab:
 
 class TestOneHost:
     @pytest.fixture(scope="class")
-    def operator(self, empty_lab: Lab) -> Operator:
+    @classmethod
+    def operator(cls, empty_lab: Lab) -> Operator:
         operator = Operator.with_hosts(empty_lab, "trixie", CURRENT, 1, 0, with_vip=False)
         operator.build()
         operator.kubectl("create", "configmap", "kept")
@@ -142,7 +143,8 @@ class TestThreeFounders:
     """cp1 runs etcd as a static pod, cp2 as a unit and cp3 in Docker."""
 
     @pytest.fixture(scope="class")
-    def operator(self, empty_lab: Lab) -> Iterator[Operator]:
+    @classmethod
+    def operator(cls, empty_lab: Lab) -> Iterator[Operator]:
         operator = Operator.with_hosts(empty_lab, "trixie", CURRENT, 3, 0)
         run_modes.one_in_each(operator)
         operator.build_from_file()
