@@ -92,6 +92,8 @@ def host_state(host: HostOverview, now: float) -> HostState:
         return "Unknown"
     if host.paused_until > now:
         return "Paused"
+    if host.status.missing_data:
+        return "NotReady"
     if host.status.observed_generation != host.generation or not host.status.converged:
         return "Converging"
     if any(each.failed for each in host.status.conditions):

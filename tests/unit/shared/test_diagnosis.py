@@ -9,7 +9,7 @@ from kubefort.diagnosis.hosts import unhealthy
 from kubefort.model import reasons
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.disks import MissingData
-from kubefort.model.fleet import queried
+from kubefort.model.fleet import host_state, queried
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.status import CertificateState, Check, Condition, Facts, Pending
@@ -68,12 +68,14 @@ def test_missing_disk_is_named_and_nothing_suggests_a_restore() -> None:
         "cp1",
         missing_data=(MissingData("/var/lib/etcd", "/data", "Unmounted"),),
         pending=(Pending("", reasons.DATA_MISSING, ""),),
+        converged=False,
         conditions=(Condition("etcd", False, log=("cannot fetch cluster info from peer urls",)),),
     )
     seen = overview(waiting, vip=False)
     assert [each.reason for each in findings(seen)] == ["DataMissing", "EtcdQuorumLost"]
     assert not [each for each in findings(seen) if "restore" in each.command or "rebuild" in each.command]
     assert "/data is not mounted" in page(seen)
+    assert host_state(waiting, seen.time) == "NotReady"
 
 
 def test_failed_preflight_check_includes_its_fix() -> None:
