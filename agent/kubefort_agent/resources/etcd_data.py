@@ -21,13 +21,15 @@ from kubefort_agent.resources.base import Resource
 
 MEMBER = ETCD_DATA / "member"
 LOG = MEMBER / "wal" / FIRST
+_RESET = "etcd-data was reset"
 
 
 @dataclass(frozen=True)
 class EtcdData(Resource):
     """Resets a member that lost power before its first vote or acknowledged entry. etcd cannot recover from that.
 
-    Data with a vote or an acknowledged entry is never changed, however damaged it is.
+    Data with a vote or an acknowledged entry is never changed, however damaged it is. An agent resets the member once: if
+    the log is empty again without a power failure, etcd is crashing because it has lost its data, and needs a rebuild.
     """
 
     @property
@@ -35,6 +37,8 @@ class EtcdData(Resource):
         return "etcd-data"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
+        if host.check_cache.get(_RESET):
+            return ()
         inode = (fingerprint(host.path(LOG)) or (0,))[0]
         if host.check_cache.get(self.key) == inode:  # a committed WAL stays committed
             return ()
@@ -55,6 +59,7 @@ class EtcdData(Resource):
         try:
             if is_uncommitted(host.path(MEMBER)):
                 etcdcopies.set_aside(host.path(ETCD_DATA), etcdcopies.TORN)
+                host.check_cache[_RESET] = True
                 _signal(_etcd_pids(host), signal.SIGKILL)
         finally:
             _signal(running, signal.SIGCONT)
