@@ -28,8 +28,8 @@ _RESET = "etcd-data was reset"
 class EtcdData(Resource):
     """Resets a member that lost power before its first vote or acknowledged entry. etcd cannot recover from that.
 
-    Data with a vote or an acknowledged entry is never changed, however damaged it is. An agent resets the member once: if
-    the log is empty again without a power failure, etcd is crashing because it has lost its data, and needs a rebuild.
+    Data with a vote or an acknowledged entry is never changed, however damaged it is. An agent resets the member once:
+    if the log is empty again without a power failure, etcd is crashing because it lost its data, and needs a rebuild.
     """
 
     @property
