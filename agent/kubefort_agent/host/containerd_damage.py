@@ -31,7 +31,7 @@ from kubefort_agent.host.host import Host
 USERS = STATE / "units/containerd-namespaces"
 """Has a file for each namespace of another user, because a damaged database no longer tells."""
 DOCKER_NAMESPACE = "moby"
-_BESIDE_THE_KUBELET = f"{NAMESPACE} without the kubelet"
+_BY_HAND = f"{NAMESPACE} without the kubelet"
 """Stands for the user of `nerdctl --namespace k8s.io run`."""
 _OWN_CONTAINERS = "kubefort-"
 
@@ -151,7 +151,7 @@ def other_users(host: Host, store: Store) -> set[str]:
     else:
         found -= runs_containers & {DOCKER_NAMESPACE}
         if any(not each.kind and not each.id.startswith(_OWN_CONTAINERS) for each in store.containers):
-            found.add(_BESIDE_THE_KUBELET)
+            found.add(_BY_HAND)
     with contextlib.suppress(KubefortError):
         found |= {key.partition("/")[0] for key in store.numbered}
     if DOCKER_NAMESPACE in runs_containers and not docker_damage.other_users(host):

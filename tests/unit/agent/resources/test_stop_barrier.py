@@ -54,6 +54,8 @@ async def test_kubeadm_manifest_is_kept_until_either_manifest_changes(host: Host
     pod = replace(POD, adopts=True)
     files.write(host.path(pod.path), KUBEADM_MANIFEST)
     await pod.apply(host)
+    assert await pod.diff(host), "without data, kubeadm's flags would found a new cluster"
+    files.write(host.path("/var/lib/etcd/member/wal/0.wal"), b"")
     assert (await pod.diff(host), stops, host.path(pod.path).read_bytes()) == ((), [], KUBEADM_MANIFEST)
     assert await replace(pod, manifest=pod.manifest + b"kubefort.io/read-at-start: other\n").diff(host)
     files.write(host.path(pod.path), KUBEADM_MANIFEST + b"edited: 1\n")
