@@ -136,12 +136,13 @@ def test_support_bundles_have_logs_and_facts_but_none_of_the_clusters_keys(opera
     )
     values = host.run("sh", "-ec", script).split()
     assert len(values) > 10
-    logged = [f"planted {form}" for value in values for form in planted.forms(value.encode())] + [f"planted {token}"]
+    # Secrets are also found across lines, so the mark starts with a character that cannot continue a key.
+    logged = [f"#planted {each}" for each in (*(x for value in values for x in planted.forms(value.encode())), token)]
     host.write("/root/planted", "\n".join(logged) + "\n")
     # The journal attributes a line to the unit in whose control group its writer runs, if the writer still runs.
     groups = "/sys/fs/cgroup/{,systemd/,unified/}system.slice/kubelet.service"
     into_kubelet = f'for each in {groups}; do echo $$ >"$each/cgroup.procs"; done'
-    arrived = f'[ "$(journalctl -u kubelet -o cat | grep -c ^planted)" = {len(logged)} ]'
+    arrived = f'[ "$(journalctl -u kubelet -o cat | grep -c "^#planted")" = {len(logged)} ]'
     writer = f'printf "%s\\n" "$(cat /root/planted)"; until {arrived}; do sleep 0.2; done'
     host.run("bash", "-c", f"{into_kubelet}; systemd-cat sh -c '{writer}'", timeout=60)
     for name, stopped in (("cluster", ()), ("alone", ("kubefort-agent", "kubefort-coordinator"))):
@@ -154,7 +155,7 @@ def test_support_bundles_have_logs_and_facts_but_none_of_the_clusters_keys(opera
         print(files["index.json"])
         assert [each["status"] for each in json.loads(files["index.json"])["hosts"]] == ["collected"]
         assert planted.leaks(files, [each.encode() for each in (*values, token[7:])]) == []
-        assert files["hosts/cp1/logs/kubelet.log"].count("planted ") == len(logged)
+        assert files["hosts/cp1/logs/kubelet.log"].count("#planted ") == len(logged)
         assert host.address in files["hosts/cp1/facts/addresses.txt"]
         assert "KUBE-SERVICES" in files["hosts/cp1/facts/firewall.txt"]
         assert "RUNNING" in files["hosts/cp1/facts/runtime.txt"]
