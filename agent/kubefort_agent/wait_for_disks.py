@@ -37,7 +37,18 @@ def _blocker(user: str, root: Path) -> str:
         return "; ".join(each.summary for each in missing.values())
     if user == "kubelet" and etcd_would_found(root):
         return f"{paths.ETCD_DATA} has no data, and kubeadm's manifest would found a new cluster"
+    if user == "containerd" and needed and _would_forget_containers(root, needed[0].path):
+        return "its database is empty while containers run, so the kubelet would start each a second time"
     return ""
+
+
+def _would_forget_containers(root: Path, home: Path) -> bool:
+    database = _below(root, home / paths.CONTAINERD_RECORDS)
+    if database.exists() and database.stat().st_size:
+        return False
+    from kubefort_agent.host import Host, containerd_store
+
+    return containerd_store.Store(Host(root), "2.0").has_pod_tasks()  # the version only selects the snapshotter
 
 
 def _remember_coordinator(root: Path) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.system import files
+from kubefort.system.paths import CONTAINERD_RECORDS
 from kubefort.system.process import CommandFailed, Output, run
 
 from kubefort_agent.host import processes
@@ -28,7 +29,6 @@ from kubefort_agent.host.containerd_config import (
 from kubefort_agent.host.digest import fingerprint
 
 NAMESPACE = "k8s.io"
-RECORDS = "io.containerd.metadata.v1.bolt/meta.db"
 BLOBS = "io.containerd.content.v1.content/blobs"
 TASKS = "io.containerd.runtime.v2.task"
 PINNED = "io.cri-containerd.pinned=pinned"
@@ -78,7 +78,7 @@ class Containerd:
 
     def change_token(self, root: Path = Path("/")) -> tuple[int, ...] | None:
         """Return a value that changes whenever the image list may have changed, or None if that cannot be detected."""
-        return fingerprint(root / locations(root).root.lstrip("/") / RECORDS)
+        return fingerprint(root / locations(root).root.lstrip("/") / CONTAINERD_RECORDS)
 
     async def images(self) -> dict[str, bool]:
         """Map each image reference to whether the image is synced to disk and pinned against garbage collection."""

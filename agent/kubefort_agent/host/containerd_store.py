@@ -18,8 +18,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from kubefort.system.paths import CONTAINERD_RECORDS
+
 from kubefort_agent.host import bolt
-from kubefort_agent.host.containerd import BLOBS, NAMESPACE, RECORDS
+from kubefort_agent.host.containerd import BLOBS, DURABLE, NAMESPACE
 from kubefort_agent.host.containerd_config import current, locations
 from kubefort_agent.host.digest import fingerprint
 from kubefort_agent.host.edits import get
@@ -30,6 +32,7 @@ TASKS = "io.containerd.runtime.v2.task"
 SNAPSHOTTERS = {"overlayfs": "fs", "native": ""}
 """The snapshotters that keep plain directories → where a snapshot's directory has its files."""
 
+_OURS, _SOURCE = DURABLE.partition("=")[0], "containerd.io/distribution.source."
 _COMMITTED = b"\x03"
 _IN_A_POD = re.compile(r"^.*?kubepods.*?([0-9a-f]{64})", re.MULTILINE)
 """Only the outermost container is containerd's: a pod can run a cluster of its own, as with kind."""
@@ -89,7 +92,7 @@ class Store:
             get(each.data, elsewhere) for each in config.documents
         )
         self.id_file = self.home / "io.containerd.grpc.v1.introspection/uuid"
-        self.records_file = self.home / RECORDS
+        self.records_file = self.home / CONTAINERD_RECORDS
         self.snapshots_file = self.snapshotter_directory(self.snapshotter) / "metadata.db"
         watched = (self.id_file, self.records_file, self.snapshots_file, self._state / TASKS / NAMESPACE)
         self.token = Token({host.path(each): fingerprint(host.path(each)) for each in watched}, time.monotonic())
@@ -132,6 +135,20 @@ class Store:
         records = bolt.at(self.records, NAMESPACE, "images")
         return {name: bolt.text(bolt.at(each, "target"), "digest") for name, each in records.items()}
 
+    def imported_by_hand(self) -> list[str]:
+        """Return the names of the images that came neither from a registry nor from the agent."""
+        records, blobs = bolt.at(self.records, NAMESPACE, "images"), bolt.at(self.records, NAMESPACE, "content", "blob")
+        ours = {each for name, each in self.images.items() if _OURS in bolt.at(records, name, "labels")}
+        pulled = {each for each in blobs if any(key.startswith(_SOURCE) for key in bolt.at(blobs, each, "labels"))}
+        known = ours | pulled
+        return [name for name, each in self.images.items() if each not in known and not name.startswith("sha256:")]
+
+    @property
+    def oldest_image(self) -> str:
+        """When the oldest image record was created. The sandbox image is pinned, so only a loss changes this."""
+        records = bolt.at(self.records, NAMESPACE, "images").values()
+        return min((each.get("createdat", b"").hex() for each in records), default="")
+
     @cached_property
     def containers(self) -> list[Container]:
         """The containers in Kubernetes' namespace, oldest first."""
@@ -155,6 +172,10 @@ class Store:
         except FileNotFoundError:
             return False
         return self._host.path("/proc").joinpath(pid).exists()
+
+    def has_pod_tasks(self) -> bool:
+        """Return whether a container in Kubernetes' namespace has a process, without reading a database."""
+        return any(self.is_running(each.name) for each in self._host.path(self._state / TASKS / NAMESPACE).glob("*/"))
 
     def running(self) -> dict[str, str]:
         """Return ID → namespace for the containers that have a process, without reading a database."""

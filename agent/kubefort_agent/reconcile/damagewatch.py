@@ -107,6 +107,7 @@ class DamageWatch:
         if is_paused(spec):
             return
         containerd_damage.remember_users(host, store)
+        containerd_damage.remember_imported(host, store)
         if store.images:
             await containerd_damage.state(store).recovered(host)
         if not containerd_damage.has_invalid_id(host, store):
@@ -117,13 +118,13 @@ class DamageWatch:
             self._token = store.token
 
     def _unknown_containers(self, store: Store) -> tuple[Check, ...]:
-        """Find containers that containerd has forgotten, as it does if it starts with an empty database."""
+        """Find containers that containerd has forgotten, or would forget if it started with an empty database."""
         known = {*(each.id for each in store.containers), *bolt.at(store.records, NAMESPACE, "sandboxes")}
         before, self._unknown = self._unknown, store.in_pods() - known
         if not (lost := sorted(before & self._unknown)):
             return ()
         message = f"{len(lost)} containers run that containerd does not know, such as {lost[0][:13]}"
-        return (Check(reasons.RUNTIME_NEEDS_REBOOT, "error", f"{message}; the kubelet may start each a second time"),)
+        return (Check(reasons.RUNTIME_NEEDS_REBOOT, "error", message),)
 
     async def _check_images(self, store: Store, spec: NodeSpec) -> None:
         now, present = self._clock(), set(store.images.values())

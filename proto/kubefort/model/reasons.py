@@ -59,6 +59,8 @@ STATE_MOVED_ASIDE = "StateMovedAside"
 """The reason of the event for damaged state that the agent moved aside, so that its component rebuilds it."""
 IMAGE_REPAIRED = "ImageRepaired"
 """The reason of the event for a damaged image that the agent unpacked, fetched or loaded again."""
+IMAGES_LOST = "ImagesLost"
+"""The reason of the event for images that were imported by hand, and lost with containerd's database."""
 
 # The names of a host's checks for damage that the agent must leave alone.
 CONTAINERD_DAMAGED = "ContainerdDamaged"

@@ -93,6 +93,19 @@ def test_the_host_returns_with_an_empty_database(operator: Operator, file: str) 
     wait_until_healthy(operator)
 
 
+def test_a_database_that_is_lost_while_pods_run_starts_no_second_postgresql(operator: Operator) -> None:
+    host = operator.first
+    postmasters = ("pgrep", "--full", "^postgres: checkpointer")
+    before = host.run(*postmasters)
+    host.run("sh", "-ec", f"rm {RECORDS}; systemctl restart --no-block containerd")
+    doctor = ("sh", "-c", "kfctl doctor -o json 2>/dev/null || true")
+    operator.retry("doctor asks for a reboot", lambda: "RuntimeNeedsReboot" in host.run(*doctor), 120)
+    assert (host.run(*postmasters), "waits" in host.run("journalctl", "--boot", "--unit=containerd")) == (before, True)
+    host.run("sync", "-f", CONTAINERD)
+    boot_with(operator)
+    wait_until_healthy(operator)
+
+
 def test_damaged_databases_are_rebuilt(operator: Operator) -> None:
     boot_with(operator, f"{ZERO_RECORDS}; echo '{{' >/var/lib/docker/image/overlay2/repositories.json")
     wait_until_healthy(operator)

@@ -6,6 +6,7 @@ import contextlib
 import gzip
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from typing import Any
 import grpc
 import msgspec
 import pytest
+from kubefort.disks import WAITING, Directory, Disks
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
@@ -26,6 +28,7 @@ from kubefort_agent.reconcile.report import Report
 from kubefort_agent.resources import Image
 from kubefort_agent.resources.runtime_state import ContainerdState
 from kubefort_agent.service.coordinator_client import CoordinatorClient
+from kubefort_agent.wait_for_disks import wait
 
 from tests.lab import archive
 from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
@@ -328,3 +331,31 @@ async def test_executable_that_only_starts_with_zeros_is_not_damage(running: Nod
         file.chmod(0o755)
     running.blob(BASE).unlink()  # so that nothing can be compared
     assert (await running.findings(SCAN_S), running.events) == ([], [])
+
+
+async def test_image_that_was_imported_by_hand_is_named_when_the_database_is_lost(node: Node, tmp_path: Path) -> None:
+    names = ("example.org/removed:1", "example.org/kept:1")
+    lost: list[str] = []
+    node.host.event = lambda reason, _, lines: lost.extend(lines if reason == reasons.IMAGES_LOST else ())
+    with node.containerd.running():
+        await node.fill()
+        for name in names:
+            archive.write(archive.Image(name, [name], {"app": tmp_path / "pause"}, {}), node.host.path("/hand.tar"))
+            node.ctr("images", "import", "--no-unpack", "/hand.tar")
+        await node.findings()
+        node.ctr("images", "rm", names[0])
+        await node.findings()
+    assert lost == []
+    damage(node.host.path(node.store.records_file), "empty")
+    await node.findings()
+    assert lost == [names[1]]
+
+
+async def test_containerd_does_not_start_with_an_empty_database_while_containers_run(running: Node) -> None:
+    Disks(running.host.root).remember("cp1", Directory("containerd", running.store.home, ("containerd",)))
+    id = running.container(APP, runs=True)
+    assert wait("containerd", running.host.root, 0) == 0
+    running.host.path(running.store.records_file).unlink()
+    assert wait("containerd", running.host.root, 0) == WAITING
+    shutil.rmtree(running.host.path(f"/proc/{int(id[:4], 16)}"))
+    assert wait("containerd", running.host.root, 0) == 0

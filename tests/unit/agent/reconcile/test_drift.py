@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 from kubefort.model.spec import Artifact
-from kubefort_agent.host import Host, containerd
+from kubefort.system.paths import CONTAINERD_RECORDS
+from kubefort_agent.host import Host
 from kubefort_agent.resources import (
     CertificateFiles,
     File,
@@ -71,7 +72,7 @@ def edit(path: str | Path, text: str | None) -> Callable[[Host, FakeBinaries], N
     return tamper
 
 
-RECORDS = f"/var/lib/containerd/{containerd.RECORDS}"
+RECORDS = f"/var/lib/containerd/{CONTAINERD_RECORDS}"
 
 
 async def removed_image(host: Host, binaries: FakeBinaries) -> None:
