@@ -9,7 +9,7 @@ import select
 import socket
 import struct
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 
 from kubefort_agent.vip.codec import checksum
 
@@ -31,8 +31,8 @@ class Prober(contextlib.ExitStack):
         protocol = socket.IPPROTO_ICMPV6 if ipv6 else socket.IPPROTO_ICMP
         self._icmp = self.enter_context(socket.socket(self._family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, protocol))
         self._sent: dict[bytes, tuple[str, int]] = {}
-        self._connections: dict[str, socket.socket] = {}
-        self._results: dict[str, int] = {}
+        self._connections: defaultdict[str, list[socket.socket]] = defaultdict(list)
+        self._results: dict[socket.socket, int] = {}
         self.replies: Counter[tuple[str, int]] = Counter()
 
     def echo(self, address: str, size: int) -> None:
@@ -45,19 +45,30 @@ class Prober(contextlib.ExitStack):
             self._icmp.sendto(kind + struct.pack("!H", checksum(kind + rest)) + rest, (address, 0))
         self._read()
 
-    def connect(self, address: str, port: int) -> None:
-        """Start a TCP handshake, unless there has been one with this address."""
-        if address not in self._connections:
+    def connect(self, address: str, port: int, *, again: bool = False) -> None:
+        """Start a TCP handshake, unless there has been one with this address and `again` is not set."""
+        if again or not self._connections[address]:
             own = self.enter_context(socket.socket(self._family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
-            self._connections[address] = own
+            self._connections[address].append(own)
             if (code := own.connect_ex((address, port))) != errno.EINPROGRESS:
-                self._results[address] = code
+                self._results[own] = code
+
+    def handshakes(self, address: str) -> list[int]:
+        """Return the results of those that have ended: 0 if the connection was accepted, otherwise an errno."""
+        for own in self._connections[address]:
+            if own not in self._results and _ready(own, 0):
+                self._results[own] = own.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        return [self._results[own] for own in self._connections[address] if own in self._results]
 
     def handshake(self, address: str) -> int | None:
-        """Return 0 if the connection was accepted, an errno if it failed, and None without an answer."""
-        if address in self._connections and address not in self._results and _ready(self._connections[address], 0):
-            self._results[address] = self._connections[address].getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        return self._results.get(address)
+        """Return the first of `handshakes`, or None without an answer."""
+        return next(iter(self.handshakes(address)), None)
+
+    def has_answered(self, address: str) -> bool:
+        """Return whether an echo reply has come from an address, or it has accepted or refused a connection."""
+        self._read()
+        replied = any(each == address for each, _ in self.replies)
+        return replied or not {0, errno.ECONNREFUSED}.isdisjoint(self.handshakes(address))
 
     def wait(self, seconds: float) -> None:
         """Collect replies until all have arrived, or for `seconds`. Those that came while the agent stalled count."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import time
 from collections.abc import Sequence
@@ -11,10 +12,15 @@ from typing import Literal
 
 from kubefort.model.health import Life
 
+from kubefort_agent.host.echo import Prober
+
 TICKS, TICK_S = 40, 0.1
 """A host has this many turns of the event loop to answer, so a pause of this process does not use up its time."""
 STALLED_S = 1.0
 """If the turns take this much longer in total, this host is too busy to tell silence from its own delay."""
+ROUND_S, MAX_KERNEL_S = 0.25, 60.0
+CONTROL_ROUNDS = 3
+"""Running hosts must answer in these last rounds, or a fault of this host's own link may have hidden the host."""
 _REQUEST = b"GET /healthz HTTP/1.0\r\n\r\n"
 """The kubelet's TLS port answers this with an error, which also takes a running process."""
 _NO_ANSWER = (errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT)
@@ -88,3 +94,28 @@ async def probe(address: str, ports: Sequence[int], controls: Sequence[str]) -> 
     if any(port.state == "refused" for port in target):
         return "unknown", f"port {kubelet.number} does not answer, but another port refuses connections"
     return "gone", "no answer"
+
+
+def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: float) -> tuple[Life, str]:
+    """Like `probe`, but any answer to a ping or a TCP handshake is a sign of life. Blocks for `seconds` without one.
+
+    Each round sends new packets, because TCP would wait longer and longer. Rounds are counted, not timed, so a pause of
+    this process only gives the host more time.
+    """
+    rounds, works = math.ceil(min(seconds, MAX_KERNEL_S) / ROUND_S), False
+    try:
+        with Prober(ipv6=":" in address) as prober:
+            for left in reversed(range(rounds)):
+                others = controls if left < CONTROL_ROUNDS and not works else ()
+                for each in (address, *others):
+                    prober.echo(each, 64)
+                    prober.connect(each, port, again=True)
+                time.sleep(ROUND_S)
+                if prober.has_answered(address):
+                    return "alive", "its kernel answers"
+                works = works or any(map(prober.has_answered, controls))
+            if error := next((each for each in prober.handshakes(address) if each not in _NO_ANSWER), 0):
+                return "unknown", f"cannot connect: {os.strerror(error)}"
+    except OSError as error:
+        return "unknown", f"cannot probe: {error.strerror}"
+    return ("gone", f"no answer for {seconds:g} s") if works else ("unknown", "running hosts do not answer either")

@@ -13,7 +13,7 @@ from pathlib import Path
 from kubefort.disks import etcd_can_found
 from kubefort.model import etcd_copies
 from kubefort.model.status import Check
-from kubefort.system.paths import ETCD_DATA, KUBELET
+from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
 from kubefort_agent.host import etcdcopies
 from kubefort_agent.host.containerd_config import locations
@@ -25,6 +25,9 @@ DIRECTORIES = (KUBELET, ETCD_DATA)
 MIN_FREE_BYTES, MIN_FREE_INODES = 0.12, 0.07
 """Fractions of a disk. kubelet removes unused images at 15 % free, so less means that this did not help. It evicts
 pods at 10 % free (nodefs.available) or 5 % free inodes."""
+
+KEPT_FREE = 0.2
+"""The fraction of a disk that optional copies leave free: the kubelet's highest default threshold, and a margin."""
 
 _FOUNDER = Check(
     "EtcdFounder", "warning", "etcd still has kubeadm's flags, and founds a new cluster if its data is deleted"
@@ -40,6 +43,15 @@ class Disk:
     free_inodes: int
     inodes: int
     device: int = 0
+
+
+def spare_bytes(root: Path) -> int | None:
+    """Return what the state directory can take until only KEPT_FREE of its disk is free, or None if that is unknown."""
+    try:
+        found = os.statvfs(root / STATE.relative_to("/"))
+    except OSError:
+        return None
+    return int((found.f_bavail - KEPT_FREE * found.f_blocks) * found.f_frsize)
 
 
 def warnings(directories: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:

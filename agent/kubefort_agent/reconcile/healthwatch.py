@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host
 from kubefort_agent.reconcile import healthcheck, tunnelcheck
+from kubefort_agent.reconcile.diskwatch import spare_bytes
 from kubefort_agent.reconcile.report import Report
 
 RETRY_S = 10.0
@@ -45,7 +46,7 @@ class HealthWatch:
         found, tunnel = await asyncio.gather(
             healthcheck.check_host(spec, self._probes(spec), reported, self._host.root, grace), self._tunnel(spec)
         )
-        found = replace(found, checks=(*tunnel, *found.checks))
+        found = replace(found, checks=(*tunnel, *found.checks), spare_bytes=spare_bytes(self._host.root))
         self._record(spec, began, found.conditions, found.checks)
         return found
 

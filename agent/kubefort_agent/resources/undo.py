@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import shutil
 from pathlib import Path
 from typing import Union
@@ -20,7 +21,7 @@ from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import SOCKET_PATH, VipRequest
 from kubefort.system import files, log
-from kubefort.system.paths import COORDINATOR, DATABASE, SPEC
+from kubefort.system.paths import COORDINATOR, DATABASE, LOCAL_OPERATOR, OPERATOR_CONFIG, SPEC
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.host import (
@@ -170,12 +171,24 @@ class RemoveCoordinator(Step, frozen=True):
             await host.systemd.stop(self.unit)
         if not host.path(DATABASE).exists():
             Disks(host.root).forget("coordinator")
+            _remove_shared_credentials(host)
             for entry in host.path(COORDINATOR).glob("*"):
                 if not entry.name.startswith("retired-"):
                     with contextlib.suppress(OSError):
                         shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
             with contextlib.suppress(OSError):
                 host.path(COORDINATOR).rmdir()
+
+
+def _remove_shared_credentials(host: Host) -> None:
+    """Remove kfctl's copy of the key that root has on all coordinators, unless this host stays a member."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        if json.loads(host.path(SPEC).read_bytes())["stage"] == "node":
+            return
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        shared = host.path(COORDINATOR / LOCAL_OPERATOR / "tls.key").read_text()
+        if json.loads(host.path(OPERATOR_CONFIG).read_bytes())["identity"]["key"] == shared:
+            files.remove(host.path(OPERATOR_CONFIG))
 
 
 class ReloadSystemd(Step, frozen=True):

@@ -69,7 +69,11 @@ async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
 
 
 async def _probe(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
-    life, detail = await signs_of_life.probe(asked.address, asked.ports, asked.controls)
+    if asked.kernel_s:
+        question = asked.address, asked.ports[0], [*asked.controls], asked.kernel_s
+        life, detail = await asyncio.to_thread(signs_of_life.probe_kernel, *question)
+    else:
+        life, detail = await signs_of_life.probe(asked.address, asked.ports, asked.controls)
     try:
         with translated():
             await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=asked.id, life=life, detail=detail), timeout=TIMEOUT)

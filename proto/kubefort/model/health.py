@@ -70,7 +70,9 @@ class Reason(enum.StrEnum):
     AGENT_TIMEOUT = "AgentNotResponding"
     PENDING = "HealthCheckPending"
 
-    # From the coordinator's check of the BMCs, for `kfctl doctor` only.
+    # From the coordinator's checks for the loss of a host, for `kfctl doctor` only.
+    DNS_ON_ONE_HOST = "DNSOnOneHost"
+    WORKLOAD_ON_ONE_HOST = "WorkloadOnOneHost"
     BMC_FAILED = "BMCFailed"
     BMC_MISMATCH = "BMCMismatch"
     BMC_UNVERIFIED = "BMCUnverified"
@@ -145,6 +147,7 @@ class Reason(enum.StrEnum):
     REBOOT_STOPPED = "RebootStopped"
     FLEET_CA_EXPIRING = "FleetCAExpiring"
     FLEET_CA_ROTATION_UNFINISHED = "FleetCARotationUnfinished"
+    ENDPOINT_ON_ONE_HOST = "EndpointOnOneHost"
     SINGLE_COORDINATOR = "SingleCoordinator"
     KUBERNETES_OUTDATED = "KubernetesOutdated"
     CONTAINERD_OUTDATED = "ContainerdOutdated"
@@ -165,6 +168,7 @@ class HostHealth(AgentReport, frozen=True):
     checks       the failed checks of cluster DNS, Services, kube-proxy and the tunnel; `name` is the reason
     vip_unknown  see NodeStatus
     busy         the host is overloaded, which may explain a timeout
+    spare_bytes  what Kubefort's state directory can take without coming near the kubelet's eviction threshold
     """
 
     conditions: tuple[Condition, ...] = ()
@@ -172,6 +176,7 @@ class HostHealth(AgentReport, frozen=True):
     checks: tuple[Check, ...] = ()
     vip_unknown: bool = False
     busy: bool = False
+    spare_bytes: int | None = None
 
 
 class Problem(AgentReport, frozen=True):

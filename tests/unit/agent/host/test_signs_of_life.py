@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import socket
 import time
+from collections import Counter
 from collections.abc import Iterator
 
 import pytest
@@ -59,3 +61,40 @@ async def test_only_an_error_about_the_other_host_counts(
 
     monkeypatch.setattr(asyncio, "open_connection", connect)
     assert (await probe(FROZEN, [port], [REFUSING]))[0] == life
+
+
+class Network:
+    """Stands for a Prober. Each address answers from a given round on."""
+
+    def __init__(self, answers: dict[str, int], error: int = 0) -> None:
+        self._answers, self._error, self._rounds = answers, error, Counter[str]()
+
+    def echo(self, address: str, size: int) -> None:
+        self._rounds[address] += 1
+
+    def connect(self, address: str, port: int, *, again: bool) -> None:
+        assert again
+
+    def has_answered(self, address: str) -> bool:
+        return bool(self._rounds[address]) and self._rounds[FROZEN] >= self._answers.get(address, 1000)
+
+    def handshakes(self, address: str) -> list[int]:
+        return [self._error] if self._error else []
+
+
+@pytest.mark.parametrize(
+    ("answers", "error", "life"),
+    [
+        ({REFUSING: 0}, 0, "gone"),
+        ({REFUSING: 0}, errno.EHOSTUNREACH, "gone"),
+        ({REFUSING: 0, FROZEN: 12}, 0, "alive"),  # in the last round
+        ({}, 0, "unknown"),
+        ({REFUSING: 0}, errno.ENETUNREACH, "unknown"),
+    ],
+)
+def test_any_answer_of_the_kernel_counts(
+    monkeypatch: pytest.MonkeyPatch, answers: dict[str, int], error: int, life: str
+) -> None:
+    monkeypatch.setattr(signs_of_life, "Prober", lambda ipv6: contextlib.nullcontext(Network(answers, error)))
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    assert signs_of_life.probe_kernel(FROZEN, 10250, [REFUSING], 3.0)[0] == life
