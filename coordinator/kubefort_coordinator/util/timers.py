@@ -7,6 +7,7 @@ from typing import Literal
 
 Purpose = Literal[
     "addon-check",
+    "dns-move",
     "drain",
     "etcd-data-lost",
     "etcd-unreachable",
@@ -16,6 +17,7 @@ Purpose = Literal[
     "no-node",
     "new-address",
     "paused-not-converged",
+    "ready-to-move",
     "reboot",
     "returned",
     "service-addresses",
@@ -48,3 +50,20 @@ class Timers:
     def reset(self, purpose: Purpose, subject: str) -> None:
         """Stop the timer. The next call to `elapsed` starts it from 0."""
         self._started.pop((purpose, subject), None)
+
+
+class Activity:
+    """Tells for how long no work has been in progress. Use it as a context manager around each piece of work."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic, self._running, self._ended = monotonic, 0, float("-inf")
+
+    def __enter__(self) -> None:
+        self._running += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._running, self._ended = self._running - 1, self._monotonic()
+
+    @property
+    def idle_s(self) -> float:
+        return 0.0 if self._running else self._monotonic() - self._ended
