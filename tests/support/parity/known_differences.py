@@ -27,6 +27,7 @@ _RESTARTED = {
     for component in ("kube-controller-manager", "kube-scheduler")
 }
 
+_COREDNS = "object Deployment coredns"
 _PROFILING = "profiles reveal the internals of a process, and taking one slows it down"
 _ENCRYPTED = "Secrets are encrypted in etcd"
 _KUBEADM_CONFIG = ("object ConfigMap kubeadm-config", "/data/ClusterConfiguration")
@@ -59,7 +60,8 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("super-admin.conf", "/server"): "as admin.conf",
     ("object DaemonSet kube-proxy", "/spec/template/spec/affinity"): "avoids hosts that run kube-proxy themselves",
     ("object DaemonSet kube-proxy", "/spec/template/metadata/annotations"): "a new endpoint recreates the pods",
-    ("object Deployment coredns", "/spec/template/spec/containers/0/readinessProbe/periodSeconds"): (
+    (_COREDNS, "/spec/template/spec/tolerations"): "leaves an unreachable node after 30 s instead of 300",
+    (_COREDNS, "/spec/template/spec/containers/0/readinessProbe/periodSeconds"): (
         "the first probe fails, so a shorter period makes DNS available 8 s sooner, also after a power failure"
     ),
 }
@@ -96,7 +98,12 @@ BY_MINOR: dict[tuple[str, str], tuple[int, int, str]] = {
     ),
     ("object ClusterRoleBinding kubeadm:cluster-admins", ""): (29, _LATEST, "kubeadm creates it outside its dry run"),
     ("object ClusterRole system:coredns", "/rules"): (20, 21, "a newer CoreDNS in the bundle watches EndpointSlices"),
-    ("object Deployment coredns", "/spec/template/spec/affinity"): (20, 24, "spreads the pods, as kubeadm 1.25 does"),
+    (_COREDNS, "/spec/template/spec/affinity"): (20, 24, "spreads the pods over hosts and racks"),
+    (_COREDNS, "/spec/template/spec/affinity/podAntiAffinity/preferredDuringSchedulingIgnoredDuringExecution"): (
+        25,
+        _LATEST,
+        "also spreads the pods over racks",
+    ),
     # The comparison stops at the first key that kubeadm's own section lacks.
     **{
         (_KUBEADM_CONFIG[0], f"{_KUBEADM_CONFIG[1]}/apiServer{path}"): (first, last, "kubeadm must keep these flags")

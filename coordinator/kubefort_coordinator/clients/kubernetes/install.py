@@ -8,13 +8,13 @@ from collections.abc import Iterable
 from kubefort.model.document import Object
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.clients.kubernetes.objects.coredns import is_default_corefile
+from kubefort_coordinator.clients.kubernetes.objects.coredns import PLACEMENT, is_default_corefile
 
 
 async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
     """Apply the objects in order; safe to repeat. Raises the client's error at the first object that fails.
 
-    An edited Corefile and the number of CoreDNS replicas are kept. An unedited Corefile follows the CoreDNS version.
+    An edited Corefile, and the number and placement of CoreDNS pods, are kept. An unedited one follows the version.
     """
     for wanted in objects:
         kind, name = wanted["kind"], wanted["metadata"]["name"]
@@ -24,7 +24,7 @@ async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
         if (kind, name) == ("Service", "kube-dns") and (present := await api.get(kind, name, "kube-system")):
             wanted = {**wanted, "spec": {**wanted["spec"], "clusterIP": present["spec"]["clusterIP"]}}  # immutable
         if kind == "Deployment":
-            wanted = await _keep_replicas(api, wanted)
+            wanted = await _keep_placement(api, wanted)
         await api.apply(wanted)
 
 
@@ -39,11 +39,14 @@ async def _install_corefile(api: KubernetesClient, wanted: Object) -> None:
         await api.apply(wanted)
 
 
-async def _keep_replicas(api: KubernetesClient, wanted: Object) -> Object:
+async def _keep_placement(api: KubernetesClient, wanted: Object) -> Object:
     metadata = wanted["metadata"]
     present = await api.get("Deployment", metadata["name"], metadata.get("namespace", ""), wanted["apiVersion"])
     if present is None or "replicas" not in present.get("spec", {}):
         return wanted
     kept = copy.deepcopy(wanted)
     kept["spec"]["replicas"] = present["spec"]["replicas"]
+    if own := present["spec"].get("template", {}).get("spec"):
+        pod = {key: value for key, value in kept["spec"]["template"]["spec"].items() if key not in PLACEMENT}
+        kept["spec"]["template"]["spec"] = pod | {key: own[key] for key in PLACEMENT if key in own}
     return kept

@@ -32,6 +32,7 @@ KNOWN: dict[tuple[str, str], Kind] = {
     (_RBAC, "Role"): Kind("roles", True),
     (_RBAC, "RoleBinding"): Kind("rolebindings", True),
     ("coordination.k8s.io/v1", "Lease"): Kind("leases", True),
+    ("discovery.k8s.io/v1", "EndpointSlice"): Kind("endpointslices", True),
     ("networking.k8s.io/v1", "NetworkPolicy"): Kind("networkpolicies", True),
     ("policy/v1", "PodDisruptionBudget"): Kind("poddisruptionbudgets", True),
 }

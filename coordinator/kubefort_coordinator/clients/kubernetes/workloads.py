@@ -15,6 +15,11 @@ KEYS = "kubefort.io/keys"
 """Annotation that records the key versions for which an object was restarted or recreated."""
 
 
+def pod_ready(pod: Object) -> bool:
+    conditions = (pod.get("status") or {}).get("conditions") or []
+    return any(each.get("type") == "Ready" and each.get("status") == "True" for each in conditions)
+
+
 def counts(workload: Object) -> tuple[int, int]:
     """Return a workload's ready and expected pod counts.
 

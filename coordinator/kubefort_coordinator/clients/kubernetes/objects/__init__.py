@@ -38,7 +38,7 @@ def cluster_objects(
         *rbac(table),
         *kubeadm_config(cluster, table, artifacts, control_planes),
         *kubelet_config(cluster, table, cgroup_driver, cgroup_version),
-        *cluster_info(cluster, ca_pem),
+        *cluster_info(cluster, ca_pem, control_planes),
     ]
 
 

@@ -15,6 +15,7 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm.addresses import API_PORT
 from kubefort.kubeadm.flags import HOST_ADDRESS, mask_flags
 from kubefort.kubeadm.kubelet import configuration
+from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import Cluster, arguments
 from kubefort.model.document import Object
@@ -155,7 +156,7 @@ def kubelet_configuration(cluster: Cluster, rules: Rules, cgroup_driver: str, cg
     return configuration(cluster, document)
 
 
-def cluster_info(cluster: Cluster, ca_pem: bytes) -> list[Object]:
+def cluster_info(cluster: Cluster, ca_pem: bytes, control_planes: Sequence[Node]) -> list[Object]:
     """Return the cluster-info ConfigMap and the RBAC objects that allow anonymous reads of it."""
     kubeconfig: Object = {
         "apiVersion": "v1",
@@ -174,8 +175,11 @@ def cluster_info(cluster: Cluster, ca_pem: bytes) -> list[Object]:
         "preferences": {},
         "users": None,
     }
+    info = config_map("cluster-info", PUBLIC, {"kubeconfig": to_yaml(kubeconfig)})
+    if len(control_planes) > 1:
+        info["metadata"]["annotations"] = {COORDINATORS_KEY: ",".join(each.address for each in control_planes)}
     return [
-        config_map("cluster-info", PUBLIC, {"kubeconfig": to_yaml(kubeconfig)}),
+        info,
         *readable_config_map(
             "kubeadm:bootstrap-signer-clusterinfo", "cluster-info", [user("system:anonymous")], PUBLIC
         ),

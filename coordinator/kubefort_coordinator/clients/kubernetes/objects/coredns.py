@@ -1,4 +1,4 @@
-"""CoreDNS as kubeadm installs it (cmd/kubeadm/app/phases/addons/dns)."""
+"""CoreDNS as kubeadm installs it (cmd/kubeadm/app/phases/addons/dns), placed so that it survives a host."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 
 from kubefort.kubeadm.kubelet import dns_servers
+from kubefort.kubeadm.names import ZONE
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.spec import Artifact
@@ -21,8 +22,20 @@ from kubefort_coordinator.clients.kubernetes.objects.shapes import (
     rule,
     service_account,
 )
+from kubefort_coordinator.clients.kubernetes.scheduling import tolerates
+
+BUDGET = "kubefort-coredns"
+HOSTNAME = "kubernetes.io/hostname"
+PLACEMENT = ("affinity", "nodeName", "nodeSelector", "tolerations", "topologySpreadConstraints")
+"""The fields of the pod's spec that belong to the owner once the Deployment exists."""
 
 _NAME = "coredns"
+_LEAVE_UNREACHABLE = {
+    "key": "node.kubernetes.io/unreachable",
+    "operator": "Exists",
+    "effect": "NoExecute",
+    "tolerationSeconds": 30,
+}
 _LABELS = {"k8s-app": "kube-dns"}
 _HEALTH, _READY = 8080, 8181
 _CACHE_DISABLE_SINCE = (1, 9, 4)
@@ -129,15 +142,8 @@ def _deployment(reference: str, rules: Rules) -> Object:
 
 def _pod(reference: str, rules: Rules) -> Object:
     keys = [*(["node-role.kubernetes.io/master"] if rules.minor < 26 else []), "node-role.kubernetes.io/control-plane"]
-    anti_affinity = {
-        "weight": 100,
-        "podAffinityTerm": {
-            "labelSelector": {"matchExpressions": [{"key": "k8s-app", "operator": "In", "values": ["kube-dns"]}]},
-            "topologyKey": "kubernetes.io/hostname",
-        },
-    }
     return {
-        "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [anti_affinity]}},
+        "affinity": _anti_affinity(HOSTNAME, ZONE),
         "containers": [_container(reference, rules)],
         "dnsPolicy": "Default",
         "nodeSelector": {"kubernetes.io/os": "linux"},
@@ -146,10 +152,38 @@ def _pod(reference: str, rules: Rules) -> Object:
         "tolerations": [
             {"key": "CriticalAddonsOnly", "operator": "Exists"},
             *({"key": key, "effect": "NoSchedule"} for key in keys),
+            _LEAVE_UNREACHABLE,
         ],
         "volumes": [
             {"name": "config-volume", "configMap": {"name": _NAME, "items": [{"key": "Corefile", "path": "Corefile"}]}}
         ],
+    }
+
+
+def _anti_affinity(*topology_keys: str) -> Object:
+    selector = {"matchExpressions": [{"key": "k8s-app", "operator": "In", "values": ["kube-dns"]}]}
+    terms = [{"weight": 100, "podAffinityTerm": {"labelSelector": selector, "topologyKey": k}} for k in topology_keys]
+    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
+
+
+def missing_placement(pod: Object) -> Object:
+    """Return the fields to change in the spec of a pod that kubeadm has defined. What its owner has set stays."""
+    changes: Object = {}
+    if pod.get("affinity") in (None, _anti_affinity(HOSTNAME)) and not pod.get("topologySpreadConstraints"):
+        changes["affinity"] = _anti_affinity(HOSTNAME, ZONE)
+    if not tolerates(pod, _LEAVE_UNREACHABLE):
+        changes["tolerations"] = [*(pod.get("tolerations") or ()), _LEAVE_UNREACHABLE]
+    return changes
+
+
+def disruption_budget(minor: int) -> Object:
+    """Return the budget that lets drains evict one pod at a time."""
+    spec: Object = {"maxUnavailable": 1, "selector": {"matchLabels": _LABELS}}
+    return {
+        "apiVersion": "policy/v1" if minor >= 21 else "policy/v1beta1",
+        "kind": "PodDisruptionBudget",
+        "metadata": {"name": BUDGET, "namespace": SYSTEM},
+        "spec": spec | ({"unhealthyPodEvictionPolicy": "AlwaysAllow"} if minor >= 27 else {}),
     }
 
 

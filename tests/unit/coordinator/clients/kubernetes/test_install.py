@@ -61,6 +61,17 @@ async def test_edited_corefile_and_replica_count_are_preserved() -> None:
     assert wanted[1]["spec"]["replicas"] == 2
 
 
+async def test_the_owners_placement_survives_a_new_image() -> None:
+    def deployment(**pod: object) -> Object:
+        return an_object("Deployment", "coredns", spec={"replicas": 2, "template": {"spec": pod}})
+
+    api = FakeApi()
+    await install(api, [deployment(containers=["old"], nodeSelector={"dns": "yes"})])
+    await install(api, [deployment(containers=["new"], nodeSelector={"os": "linux"}, affinity={"ours": {}})])
+    pod = api.objects[("Deployment", "coredns")]["spec"]["template"]["spec"]
+    assert pod == {"containers": ["new"], "nodeSelector": {"dns": "yes"}}
+
+
 def a_corefile(kubernetes: str, coredns: str) -> Object:
     text = corefile("k.example", rules(parse(kubernetes)), f"registry.example:5000/coredns/coredns{coredns}")
     return an_object("ConfigMap", "coredns", data={"Corefile": text})
