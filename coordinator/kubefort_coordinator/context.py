@@ -32,6 +32,7 @@ from kubefort_coordinator.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.artifacts.downloads import DownloadQueue
 from kubefort_coordinator.artifacts.packages import Packages
+from kubefort_coordinator.artifacts.uploads import UPLOADS, Uploads
 from kubefort_coordinator.clients.etcd.client import EtcdClient
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.clients.kubernetes.http import Connections
@@ -51,14 +52,15 @@ from kubefort_coordinator.state.store import Store
 from kubefort_coordinator.state.store.migrations import is_outdated, migrate
 from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.util.notifier import Notifier
-from kubefort_coordinator.util.timers import Timers
+from kubefort_coordinator.util.timers import Activity, Timers
 
 
 class Coordinator:
     """The components of one coordinator process.
 
     `store` is the etcd store, or None for a SQLite file in `directory`. `changed` is notified of every change to a
-    record or an agent's status. `moves` is set when the state must migrate to the other kind of store.
+    record or an agent's status. `moves` is set when the state must migrate to the other kind of store, and `resigns`
+    when another coordinator should lead.
     """
 
     def __init__(
@@ -76,7 +78,9 @@ class Coordinator:
         self.enrolment_port, self.fleet_port = enrolment_port, fleet_port
         self.changed = Notifier()
         self.store_kind: StoreKind = "sqlite" if store is None else "etcd"
-        self.moves = asyncio.Event()
+        self.moves, self.resigns = asyncio.Event(), asyncio.Event()
+        self.store_wait = ""  # see controllers/replicas.py
+        self.requests = Activity(lambda: self.monotonic())  # of operators and joining hosts
 
         # The lambdas look the clocks up on each call, so that replacing one here reaches those components too.
         self.timers = Timers(lambda: self.monotonic())
@@ -89,6 +93,7 @@ class Coordinator:
         self.pki = Pki(directory, self.records.fleet_ca)
         self.bundles = Bundles(directory / "bundles")
         self.packages = Packages(directory / "packages")
+        self.uploads = Uploads(directory / UPLOADS)
         self.tokens = Tokens(self.records, clock)
 
         self.hosts = HostQueries(self.records, lambda: self.clock())

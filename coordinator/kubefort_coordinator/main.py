@@ -17,6 +17,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
+from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.overview import SnapshotOverview
 from kubefort.model.power import PowerReading
 from kubefort.model.restore import RestorePlan, RestoreRequest
@@ -25,7 +26,7 @@ from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
-from kubefort_coordinator.cluster import backup_file, power, power_guards, snapshots
+from kubefort_coordinator.cluster import backup_file, etcd_status, power, power_guards, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup, restore_cluster
 from kubefort_coordinator.daemon.leadership import LeaderElection
@@ -111,6 +112,8 @@ def parser() -> argparse.ArgumentParser:
 
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
 
+    add_command("etcd-status", "Ask the etcd members for their status without a leader.", "The output is JSON.")
+
     command = add_command("power", "Read a host's BMC while no coordinator is the leader.", "The output is JSON.")
     command.add_argument("host", metavar="HOST", help="Name of the host.")
     command.add_argument("--on", action="store_true", help="Also power the host on.")
@@ -153,6 +156,16 @@ def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
             msgspec.convert(each, SnapshotOverview, from_attributes=True)
             for each in snapshots.listed(state_dir, Records(store))
         )
+
+
+async def local_etcd_status(state_dir: Path) -> EtcdStatus:
+    """Return the status of the etcd members. Uses a copy of the state, so no agent can vouch for a slow member."""
+    with (
+        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
+        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
+    ):
+        members = (await etcd_status.read(coordinator)).members
+    return EtcdStatus(tuple(msgspec.structs.replace(each, unknown=False) for each in members))
 
 
 async def local_power(state_dir: Path, name: str, *, on: bool, force: bool) -> PowerReading:
@@ -247,6 +260,8 @@ def main() -> None:
         elif arguments.command == "power":
             work = local_power(arguments.state_dir, arguments.host, on=arguments.on, force=arguments.force)
             print(document.encode(asyncio.run(work)).decode())
+        elif arguments.command == "etcd-status":
+            print(document.encode(asyncio.run(local_etcd_status(arguments.state_dir))).decode())
         elif arguments.command == "snapshots":
             print(document.encode(list_snapshots(arguments.state_dir)).decode())
         else:

@@ -17,7 +17,7 @@ from kfctl.output.formatting import print_result
 
 _NEXT = {
     "coordinator": "if this was the only coordinator, run `kfctl coordinator restore BACKUP`",
-    "state": "run `kfctl node readmit {host}` on the coordinator's host, and the command that it prints on this host",
+    "state": "run `kfctl node readmit {host}` on a control-plane host, and the command that it prints on this host",
     "config": "run `kfctl reconnect ADDRESS` with the coordinator's address",
 }
 

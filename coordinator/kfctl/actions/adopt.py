@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.kubeadm.upgrades import newest_patch
+from kubefort.model import coordinators
 from kubefort.model.cluster import CONTROL_PLANE, SETTINGS, HostEntry
 from kubefort.model.document import Object
 from kubefort.model.fleet import BRIEF_HOSTS
@@ -41,7 +43,8 @@ EDIT = "run `kfctl adopt --dry-run >cluster.yaml`, edit the file, then run `kfct
 
 PLANNED = """\
 The cluster was not changed. Adoption restarts containerd and the kubelet on one host at a time, which does not
-affect running pods. It restarts only the static pods listed above.
+affect running pods. It restarts only the static pods listed above. Afterwards, the CoreDNS pods are replaced once.
+With three control-plane hosts, each then runs a coordinator; to keep one, set `store: sqlite` with --config.
 To see the changes to each file: kfctl plan
 To adopt the cluster:            re-run this command with --yes"""
 
@@ -84,6 +87,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
     if dry_run:
         print_result(output, f"{options.cluster_file} matches this cluster", "dry-run", clusterFile=text)
         return
+    if options.proceed and output == "text" and sys.stdin.isatty():
+        file = _ask_for_coordinators(file)
     arguments = AdoptArguments(file.cluster(), host, file.hosts, options.ignored, found.kubelet, options.proceed)
     arguments = msgspec.structs.replace(arguments, images=images(found))
     report = reporter(output)
@@ -96,6 +101,8 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
                     report.note(f"added the bundle for Kubernetes {version}")
                 hosts = with_stored_bmcs(file.hosts, await client.store_files(bmc_files))
                 operation = await client.start("adopt", msgspec.structs.replace(arguments, hosts=hosts))
+                for warning in operation.warnings:
+                    report.note(f"warning: {warning}")
                 await join_first(client, host, address, options.ignored, report)
                 enrolled = {each.name for each in (await client.overview(BRIEF_HOSTS)).hosts}
                 await _invite(client, address, [each for each in file.hosts if each.name not in enrolled], report)
@@ -104,6 +111,16 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
         report.result(done if options.proceed else PLANNED, status="adopted" if options.proceed else "planned")
     finally:
         report.close()
+
+
+def _ask_for_coordinators(file: ClusterFile) -> ClusterFile:
+    """Return the file with the operator's choice between one coordinator and several, unless it has one already."""
+    planes = [each.name for each in file.hosts if each.role == CONTROL_PLANE]
+    if file.store != "auto" or not file.cluster().may_replicate or len(planes) < coordinators.MIN_CONTROL_PLANES:
+        return file
+    click.echo(f"{coordinators.notice(planes)}. With one coordinator, kfctl stops if this host is lost.", err=True)
+    several = click.confirm("Run a coordinator on every control-plane host?", default=True, err=True)
+    return file if several else msgspec.structs.replace(file, store="sqlite")
 
 
 async def _invite(client: Client, address: str, others: Sequence[HostEntry], report: Reporter) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 from kubefort.config import addon_files, host_files, loader, power
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import Refused
 from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import Cluster
 from kubefort.model.fleet import NO_HOSTS
@@ -45,9 +45,7 @@ def show(
     async def preview(client: Client) -> Plan:
         target = await _upgrade(client, file, sources, _to_stderr, directories)
         awaited = [*target.downloads] if target else []
-        for directory in directories:
-            with contextlib.suppress(InvalidInput):  # it is on the coordinator's host, which may be another one
-                awaited.append(read_manifest(directory).kubernetes_version)
+        awaited += (read_manifest(directory).kubernetes_version for directory in directories)
         return await send(client, file, dry_run=True, flags=replace(flags, awaited_bundles=tuple(awaited)))
 
     plan = call(config, preview)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
 import click
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, KubefortError
+from kubefort.system import paths
 
+from kfctl.actions import leaderless
+from kfctl.api.client import connect
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.output.formatting import print_result
@@ -16,7 +20,7 @@ TIMEOUT_S = 7200.0
 """For a command that copies, encrypts and test-restores a snapshot, which can have several GiB."""
 
 
-async def save(file: Path, recipients: tuple[str, ...], dry_run: bool, output: Output) -> None:
+async def save(config: Path, file: Path, recipients: tuple[str, ...], dry_run: bool, output: Output) -> None:
     """Write a backup with the coordinator of this host."""
     if dry_run:
         print_result(output, f"would save an etcd snapshot and the coordinator to {file}", "dry-run", file=str(file))
@@ -32,6 +36,11 @@ async def save(file: Path, recipients: tuple[str, ...], dry_run: bool, output: O
     )
     if warning.strip():
         click.echo(f"Warning: {warning.strip()}.", err=True)
+    if leaderless.is_replica():
+        receipt = paths.BACKUP_RECEIPT.read_bytes()
+        with contextlib.suppress(KubefortError):  # the backup is good, but `kfctl doctor` does not know it
+            async with connect(config, wait_s=1.0) as client:
+                await client.record_backup(receipt)
     print_result(output, f"Saved the backup to {file}. Keep it on another machine.", "saved", file=str(file))
 
 

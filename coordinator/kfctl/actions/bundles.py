@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import quote
 
-from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+import click
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.bundle import MANIFEST, SIGNATURE, read_bundle, read_manifest
 from kubefort.model.cluster import Cluster, Proxy
 from kubefort.system import files, paths
@@ -37,12 +38,13 @@ def require_signed(directories: Iterable[Path], keys: tuple[str, ...]) -> None:
 
 async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = ()) -> str:
     """Add a bundle and return its Kubernetes version. A bundle that `download` returned is then removed."""
-    try:
-        names = [MANIFEST, *(each.file for each in read_manifest(directory).artifacts)]
-    except InvalidInput:  # the coordinator may be on another host, and reports the error otherwise
-        names = [MANIFEST]
-    with staging.readable(directory, [*names, SIGNATURE]) as source:
-        version = await client.add_bundle(str(source), initial_keys)
+    names = [MANIFEST, SIGNATURE, *(each.file for each in read_manifest(directory).artifacts)]
+    async with staging.readable(client, directory, names) as source:
+        added = await client.add_bundle(str(source), initial_keys)
+    if added.not_copied:
+        hosts = ", ".join(added.not_copied)
+        click.echo(f"Warning: the bundle is not on {hosts} yet; `kfctl status` shows why.", err=True)
+    version = added.kubernetes_version
     if directory == _download_directory(version):
         staging.discard(directory)
     return version

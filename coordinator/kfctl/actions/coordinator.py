@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kubefort.errors import InvalidInput
-from kubefort.model.cluster import StoreKind
+from kubefort.model.cluster import StoreSetting
 from kubefort.model.operation import StoreArguments
 
 from kfctl.actions import backup, leaderless
@@ -39,7 +39,7 @@ async def restore(config: Path, file: Path, identity: Path | None, address: str,
     print_result(output, text, "restored", address=address, file=str(file))
 
 
-async def move(config: Path, to: StoreKind, timeout: float, dry_run: bool, output: Output, *, force: bool) -> None:
+async def move(config: Path, to: StoreSetting, timeout: float, dry_run: bool, output: Output, *, force: bool) -> None:
     """Move the coordinator state to another store. With `force`, move it out of etcd even if etcd is unavailable."""
     if force and to != "sqlite":
         raise InvalidInput("--force can only move the coordinator state from etcd to sqlite", "omit --force")

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 from kubefort.diagnosis.cluster import findings
 from kubefort.diagnosis.hosts import unhealthy
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S, clock_ahead
@@ -23,7 +23,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
-from kfctl.actions.leaderless import is_replica
+from kfctl.actions.leaderless import ELECTION_S, failing_members, hosts_down, is_replica
 from kfctl.actions.missing_data import local_missing_data, with_local_missing_data
 from kfctl.api import credentials
 from kfctl.api.client import connect
@@ -32,6 +32,7 @@ from kfctl.local import damaged_files
 from kfctl.local.enrolment import check_valid, lost_address, stored_spec
 from kfctl.output.status import coverage
 
+ELECTION_WAIT_S = 5.0
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
@@ -41,7 +42,7 @@ async def examine(
 ) -> tuple[Problem, ...]:
     """Return all findings. An unavailable coordinator is reported as a finding. `quiet` prints nothing."""
     try:
-        async with connect(config, redact=redact) as client:
+        async with connect(config, redact=redact, wait_s=ELECTION_WAIT_S) as client:
             asked = time.time()
             overview = await client.checked_overview(query, thorough=True)
             found = [
@@ -51,7 +52,7 @@ async def examine(
             if not await client.bundles():
                 found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
-        found = [Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, await _why_not_leading(), error.hint)]
+        found = await _without_coordinator(error)
         found += (*(local_missing_data() or await _components()), *await _own_address())
     else:
         require_found(overview)
@@ -77,7 +78,7 @@ def _own_clock(overview: Overview, asked: float, answered: float) -> list[Proble
     if abs(ahead) <= MAX_CLOCK_SKEW_S or not any(abs(clock_ahead(host)) <= MAX_CLOCK_SKEW_S for host in timed):
         return []
     what = f"the cluster's clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} this machine's"
-    command = "timedatectl    # here and on the coordinator's host; correct the clock that is wrong"
+    command = "timedatectl    # here and on the control-plane hosts; correct the clock that is wrong"
     return [Problem(Reason.CLOCK_SKEW, what, "", command, severity="warning")]
 
 
@@ -94,6 +95,29 @@ async def _components() -> list[Problem]:
         for each in conditions
         if not each.ok
     ]
+
+
+async def _without_coordinator(error: KubefortError) -> list[Problem]:
+    """Name the hosts that are down. Only if that does not explain the missing leader, point to etcd."""
+    down = await hosts_down()
+    if down is not None and down.detail:
+        return [down]
+    why, command = [await _why_not_leading()], error.hint
+    if is_replica() and isinstance(error, Unavailable):
+        members = await failing_members()
+        why += (f"etcd on {each.name}: {each.problem}" for each in members)
+        command = (
+            f"kfctl doctor    # again after an election, in {ELECTION_S:.0f} s; then on the other control-plane hosts"
+        )
+        if not members:
+            command += '\nif etcd has older data, follow "Recover when etcd has unexpected data" in the documentation'
+        elif down is None:
+            command += (
+                "\nkfctl etcd defrag    # if a member has the alarm NOSPACE"
+                "\nkfctl etcd restore --from-host HOST --dry-run    # only if the other members have lost their data"
+            )
+    unavailable = Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "; ".join(filter(None, why)), command)
+    return [*filter(None, [down]), unavailable]
 
 
 async def _why_not_leading() -> str:
@@ -155,5 +179,5 @@ def _operator_certificate(config: Path) -> list[Problem]:
     if not datetime.timedelta() < remaining <= datetime.timedelta(days=14):
         return []
     what, why = "the operator certificate expires soon", f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
-    command = f"on the coordinator's host, as root: rm {config} && kfctl init"
+    command = f"as root on a host that runs a coordinator: rm {config} && kfctl init"
     return [Problem(Reason.OPERATOR_CERTIFICATE_EXPIRING, what, why, command, severity="warning")]

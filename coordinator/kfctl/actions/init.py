@@ -92,6 +92,8 @@ async def _init(
         report.result(f"The cluster already exists and was not changed.\n{_next_steps()}", status="unchanged")
         return
     operation = await _operation(options, file, host, client, overview, timeout, report)
+    for warning in operation.warnings:
+        report.note(f"warning: {warning}")
     await join_first(client, host, address, options.ignored, report)
     others = [entry for entry in file.hosts if entry.name != host]
     await invite(client, address, others, report)

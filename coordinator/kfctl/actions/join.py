@@ -23,7 +23,7 @@ from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, repo
 T = TypeVar("T")
 
 _JOINING = ("bootstrap", "adopt", "join")
-PROGRESS_S = 60.0
+PROGRESS_S, ELECTION_WAIT_S = 60.0, 30.0
 
 
 @dataclass(frozen=True)
@@ -40,27 +40,45 @@ class JoinOptions:
     others: tuple[JoinTarget, ...] = ()
 
 
+class NoLeader(Unavailable):
+    """None of several coordinators answers, as during an election."""
+
+
 async def at_leader(options: JoinOptions, attempt: Callable[[JoinOptions], Awaitable[T]]) -> T:
-    """Try each coordinator in turn, because only the leader listens. Raises Unavailable with all causes."""
-    errors: list[Unavailable] = []
-    for target in (options.target, *options.others):
+    """Try each coordinator in turn, because only the leader listens. Raises Unavailable with all causes.
+
+    If the first does not answer, also try the control-plane hosts that have joined since the command was printed.
+    """
+    errors, targets = list[Unavailable](), [options.target, *options.others]
+    for target in targets:
         try:
             return await attempt(replace(options, target=target, others=()))
         except Unavailable as error:
-            if not options.others:
-                raise
             errors.append(error)
-    raise Unavailable("; ".join(dict.fromkeys(each.message for each in errors)), errors[0].hint)
+        except identity.UnknownCA:
+            if target in (options.target, *options.others):
+                raise
+        if target is options.target:
+            found = await enrolment.control_planes([each.host for each in targets])
+            known = (*(replace(target, host=each) for each in found), *targets)
+            targets[1:] = (each for each in dict.fromkeys(known) if each != target)
+    if len(errors) == 1:
+        raise errors[0]
+    raise NoLeader("; ".join(dict.fromkeys(each.message for each in errors)), errors[0].hint)
 
 
 async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
-    """Repeat an attempt for up to `wait_s` seconds while it raises Unavailable. Notes the cause every PROGRESS_S."""
-    end, pauses, next_note = time.monotonic() + wait_s, backoff(1.0, 15.0), 0.0
+    """Repeat an attempt for up to `wait_s` seconds while it raises Unavailable. Notes the cause every PROGRESS_S.
+
+    An election is always waited for.
+    """
+    began, pauses, next_note = time.monotonic(), backoff(1.0, 15.0), 0.0
     while True:
         try:
             return await attempt()
         except Unavailable as error:
-            now = time.monotonic()
+            wait_s = max(wait_s, ELECTION_WAIT_S) if isinstance(error, NoLeader) else wait_s
+            now, end = time.monotonic(), began + wait_s
             if not wait_s:
                 raise
             if now >= end:
@@ -143,12 +161,16 @@ async def ensure_enrolled(options: JoinOptions, name: str, report: Reporter) -> 
 
 async def watch_own(member: Member, ignored: tuple[str, ...], timeout: float, report: Reporter) -> OperationState:
     """Follow this host's operation, resuming it if it failed earlier. Raises KubefortError unless it succeeds."""
-    resume = member.earlier
+    resume, shown = member.earlier, set[str]()
 
-    def states() -> AsyncIterator[OperationState]:
+    async def states() -> AsyncIterator[OperationState]:
         nonlocal resume
         once, resume = resume, False
-        return own_states(member, once, ignored)
+        async for state in own_states(member, once, ignored):
+            for warning in (each for each in state.warnings if each not in shown and state.kind == "join"):
+                report.note(f"warning: {warning}")
+            shown.update(state.warnings)
+            yield state
 
     beginning = "the coordinator to start this host's operation (`kfctl init` or another operation may be running)"
     last = await follow(states, report, timeout, beginning)

@@ -4,26 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import click
-from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.diagnosis.cluster import power_on_hint
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model import coordinators, document
 from kubefort.model.etcd_operation import DefragmentEtcdArguments, RestoreArguments
+from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.fleet import DISCONNECTED, NO_HOSTS, HostQuery
+from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
 from kubefort.system import files, paths
+from kubefort.system.reachability import is_reachable
 
 from kfctl.actions.operation import perform
 from kfctl.api.client import connect
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
+from kfctl.local.coordinator_setup import is_replica as is_replica
+from kfctl.local.enrolment import stored_spec
 from kfctl.output.formatting import print_result
 
-ELECTION_S = 15.0
+ELECTION_S = coordinators.ELECTION_S
+PROBE_S = 2.0
 RECONNECT_S = 90.0
 """How long agents may need to find a coordinator, after trying the hosts that are lost."""
 FREE_SPACE_S = 180.0
@@ -64,6 +70,30 @@ async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
             raise
     click.echo("No coordinator is the leader. Using this host's copy of the coordinator state.", err=True)
     return await _local_snapshots()
+
+
+async def failing_members() -> list[EtcdMember]:
+    """Return the etcd members that this host finds unhealthy, or [] if it cannot ask them."""
+    try:
+        found = await coordinator_setup.call("cannot ask the etcd members for their status", "etcd-status")
+    except KubefortError:
+        return []
+    return [each for each in document.decode(found, EtcdStatus, "the status of etcd").members if not each.healthy]
+
+
+async def hosts_down() -> Problem | None:
+    """On a host with one of several coordinators, return the finding for the others that do not answer, if any."""
+    spec = stored_spec() if is_replica() else None
+    others = [each for each in spec.control_planes() if each.name != spec.node.name] if spec else []
+    answers = await asyncio.gather(*(is_reachable(each.address, PROBE_S) for each in others))
+    if not (down := tuple(each.name for each, answers_now in zip(others, answers, strict=True) if not answers_now)):
+        return None
+    count, needed = len(others) + 1, (len(others) + 1) // 2 + 1
+    what = f"{len(down)} of {count} control-plane hosts are down, or cut off from this one: {', '.join(down)}"
+    if count - len(down) >= needed:
+        return Problem(Reason.HOST_UNREACHABLE, what, "", f"power on {' and '.join(down)}, or repair the network", down)
+    why = f"etcd needs {needed} members; until then, the API is unavailable and no coordinator leads"
+    return Problem(Reason.HOST_UNREACHABLE, what, why, power_on_hint(down), down)
 
 
 async def restore(
@@ -109,11 +139,6 @@ async def defragment(config: Path, timeout: float, dry_run: bool, output: Output
         await has_leader(config, end - time.monotonic())
 
 
-def is_replica() -> bool:
-    """Return whether this host runs one of several coordinators, and the user may read its state."""
-    return os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
-
-
 def _all_accounted_for(overview: Overview) -> bool:
     return all(host.connected or host.unreachable for host in overview.hosts)
 
@@ -127,7 +152,7 @@ async def _wait_for(config: Path, ready: Callable[[Overview], bool], seconds: fl
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         with contextlib.suppress(Unavailable):
-            async with connect(config) as client:
+            async with connect(config, wait_s=0.0) as client:
                 if ready(await client.overview(HostQuery(states=DISCONNECTED, brief=True))):
                     return True
         await asyncio.sleep(1.0)

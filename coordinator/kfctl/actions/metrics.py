@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.coordinators import MIN_CONTROL_PLANES
 from kubefort.model.fleet import CONTROL_PLANES
 from kubefort.pki import identity
 from kubefort.system import files, paths
@@ -113,7 +114,7 @@ async def _viewer(client: Client, config: Path) -> str:
 async def _targets(client: Client) -> list[str]:
     overview = await client.overview(CONTROL_PLANES)
     addresses = {overview.address}
-    if overview.cluster is not None and overview.cluster.store == "etcd":
+    if overview.cluster is not None and overview.cluster.may_replicate and len(overview.hosts) >= MIN_CONTROL_PLANES:
         addresses |= {host.address for host in overview.hosts if host.stage == "node"}
     return [host_port(each, paths.METRICS_PORT) for each in sorted(addresses)]
 

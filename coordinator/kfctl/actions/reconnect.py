@@ -38,7 +38,7 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     this_host.require_root("reconnect")
     known = enrolment.enrolled()
     if known is None:
-        raise Refused("this host has not joined a cluster", "run `kfctl token create` on the coordinator's host")
+        raise Refused("this host has not joined a cluster", "run `kfctl token create` on a control-plane host")
     member = replace(known, fleet_address=host_port(host, split_endpoint(known.fleet_address)[1]))
     name, addresses = member.identity.common_name, [member.fleet_address]
     status, text = "connected", f"{name} uses the coordinator at {host}."
@@ -89,7 +89,7 @@ async def _verify(member: Member, enrolment_address: str) -> None:
     raise Refused(
         f"the server at {enrolment_address} does not have the fleet CA of this host's cluster",
         "check the address; if the fleet CA was rotated while this host was away, run "
-        f"`kfctl node readmit {member.identity.common_name}` on the coordinator's host",
+        f"`kfctl node readmit {member.identity.common_name}` on a control-plane host",
     )
 
 

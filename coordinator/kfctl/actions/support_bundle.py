@@ -58,7 +58,7 @@ async def collect(config: Path, request: Request, note: Note) -> Bundle:
     if not request.local:
         async with run.step("the cluster", request.timeout_s), contextlib.AsyncExitStack() as stack:
             async with asyncio.timeout(min(REQUEST_TIMEOUT_S, request.timeout_s / 3)):
-                client = await stack.enter_async_context(connect(config, redact=True))
+                client = await stack.enter_async_context(connect(config, redact=True, wait_s=0.0))
                 overview = await run.choose(client)
             await run.cluster(client, overview, config)
     if not run.bundle.documents:

@@ -12,7 +12,7 @@ from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.cluster import Taint
-from kubefort.model.fleet import CONTROL_PLANES, NO_HOSTS
+from kubefort.model.fleet import NO_HOSTS
 
 from kfctl.actions import cloud_init
 from kfctl.actions.labels import labels_of, taints_of
@@ -58,12 +58,10 @@ async def create(config: Path, token: TokenOptions, data: UserDataOptions, dry_r
         if dry_run:
             _print_dry_run(token, output)
             return
-        coordinators = await _coordinators(client) if output == "cloud-init" else []
         encoded = document.encode(taints) if taints else b""
         made = await client.create_token(token.role, token.lifetime_s, token.uses, token.host, labels, encoded)
     if output == "cloud-init":
-        addresses = ",".join(dict.fromkeys((made.address, *coordinators)))
-        where = (addresses, made.token, made.ca_cert_hash, made.expires, token.lifetime_s)
+        where = (made.address, made.token, made.ca_cert_hash, made.expires, token.lifetime_s)
         click.echo(cloud_init.user_data(cloud_init.Join(*where, source, data.hostname_prefix, data.ignored)), nl=False)
         valid = f"{token.uses} host(s) and {duration(token.lifetime_s)}"
         click.echo(f"Keep the user data secret: it contains token {made.token[:6]}, valid for {valid}.", err=True)
@@ -108,14 +106,6 @@ def _check(token: TokenOptions, data: UserDataOptions) -> None:
         )
     if not all(re.fullmatch(r"[ -~]+", name) for name in data.ignored):
         raise InvalidInput("invalid --ignore-preflight-errors (expected the names of checks)", "pass NumCPU,Mem")
-
-
-async def _coordinators(client: Client) -> list[str]:
-    """Return the addresses of the hosts that can become the leader before the user data is used."""
-    overview = await client.overview(CONTROL_PLANES)
-    if overview.cluster is None or overview.cluster.store != "etcd":
-        return []
-    return [host.address for host in overview.hosts]
 
 
 async def _source(client: Client, directory: Path, url: str) -> cloud_init.Source:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.upgrades import blocker, newest_patch, sort_key
 from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import Cluster
@@ -51,9 +50,7 @@ async def choose(
     cluster = overview.cluster
     if cluster is None:
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
-    for directory in given:
-        with contextlib.suppress(InvalidInput):  # it is on the coordinator's host, which may be another one
-            stored.append(read_manifest(directory).kubernetes_version)
+    stored += (read_manifest(directory).kubernetes_version for directory in given)
     patches = Patches(None if given or cluster.trusted_keys else sources, note)
     version = newest_patch(wanted, filter(None, [overview.upgrading_to]))
     version = version or patches.resolve(wanted, [*stored, cluster.kubernetes_version])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
@@ -12,7 +13,7 @@ import grpc
 import grpc.aio
 import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import bounds, document, fleet, support
+from kubefort.model import bounds, coordinators, document, fleet, support
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import Document
 from kubefort.model.etcd_status import EtcdStatus
@@ -66,9 +67,7 @@ def as_user_error(error: grpc.aio.AioRpcError, address: str) -> KubefortError:
         if "," in address:
             return Unavailable(
                 f"cannot reach any of the coordinators at {address}",
-                "run `systemctl status kubefort-coordinator` and `date` on their hosts; if etcd has a quorum, a leader "
-                "is elected within 15s. There, run `kfctl etcd defrag` if etcd is full, or `kfctl etcd restore` if it "
-                "is lost",
+                "run `kfctl doctor` as root on a control-plane host, which works without a leader",
             )
         return Unavailable(
             f"cannot reach the coordinator at {address}" + (f" ({why})" if why else ""),
@@ -105,24 +104,31 @@ class Client:
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 
+    async def wait_for_leader(self, seconds: float) -> None:
+        """With several coordinators, wait until one of them accepts the connection, or for `seconds`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds if "," in self.address else 0):
+                await self._channel.channel_ready()
+
     async def follow_fleet_ca(self) -> None:
-        """Update the configuration file if the fleet CA is being rotated or was rotated, and reconnect with it."""
-        if self._config is None or (trust := await self._trust()) is None:
+        """Update the configuration file if the fleet CA is rotated or has more coordinators, and reconnect with it."""
+        if self._config is None or (answer := await self._trust()) is None:
             return
-        updated = await renewal.follow(self.operator, trust, self.renew, self._config)
+        updated = credentials.with_coordinators(self.operator, answer.coordinators, self._config)
+        updated = await renewal.follow(updated, answer.trust, self.renew, self._config)
         if updated != self.operator:
             await self._channel.close()
             self._open(updated)
             await self._trust()  # tells the coordinator that the new key is saved
 
-    async def _trust(self) -> fleet_pb2.Trust | None:
+    async def _trust(self) -> fleet_pb2.GetTrustResponse | None:
         try:
-            answer = await FleetServiceStub(self._channel).GetTrust(
+            answer: fleet_pb2.GetTrustResponse = await FleetServiceStub(self._channel).GetTrust(
                 fleet_pb2.GetTrustRequest(), timeout=TRUST_TIMEOUT_S
             )
         except grpc.aio.AioRpcError:
             return None  # the command itself reports why the coordinator cannot be used
-        return answer.trust
+        return answer
 
     async def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
         """Return the state of the cluster, with the hosts that `query` selects and a summary of all hosts."""
@@ -276,10 +282,18 @@ class Client:
     async def delete_token(self, id: str) -> None:
         await self._call(self._stub.DeleteToken(wire.DeleteTokenRequest(id=id), timeout=REQUEST_TIMEOUT_S))
 
-    async def add_bundle(self, directory: str, initial_keys: tuple[str, ...] = ()) -> str:
-        """Add a bundle and return its Kubernetes version. `directory` is an absolute path on the coordinator's host."""
+    async def upload(self, upload: str, name: str = "", offset: int = 0, data: bytes = b"") -> str:
+        """Send a part of a file, and return the upload's directory on the leader. Without `name`, delete the upload."""
+        request = wire.UploadFileRequest(upload=upload, name=name, offset=offset, data=data)
+        return (await self._call(self._stub.UploadFile(request, timeout=COPY_TIMEOUT_S))).directory
+
+    async def record_backup(self, receipt: bytes) -> None:
+        await self._call(self._stub.RecordBackup(wire.RecordBackupRequest(receipt=receipt), timeout=REQUEST_TIMEOUT_S))
+
+    async def add_bundle(self, directory: str, initial_keys: tuple[str, ...] = ()) -> wire.AddBundleResponse:
+        """Add a bundle. `directory` is an absolute path on the leader's host."""
         request = wire.AddBundleRequest(directory=directory, initial_keys=initial_keys)
-        return (await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))).kubernetes_version
+        return await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))
 
     async def cluster_file(self) -> document.Object:
         """Return the running cluster as a cluster.yaml, with references in place of secrets."""
@@ -355,10 +369,11 @@ def _operation(data: bytes) -> OperationState:
 
 
 @contextlib.asynccontextmanager
-async def connect(config: Path, *, redact: bool = False) -> AsyncIterator[Client]:
+async def connect(config: Path, *, redact: bool = False, wait_s: float | None = None) -> AsyncIterator[Client]:
     """Yield a client that uses the certificate in `config`, renewing it if due. Raises Refused if it has expired.
 
     With `redact`, the coordinator hides the values of its secrets in the overview, the events and the audit log.
+    `wait_s` is how long to wait for one of several coordinators to lead; by default, as long as an election takes.
     """
     operator = credentials.load(config)
     renewal_due = operator.renew_from <= time.time()
@@ -371,6 +386,7 @@ async def connect(config: Path, *, redact: bool = False) -> AsyncIterator[Client
             ),
         )
     async with Client(operator, config, redact=redact) as client:
+        await client.wait_for_leader(coordinators.ELECTION_S if wait_s is None else wait_s)
         await client.follow_fleet_ca()
         if client.operator.renew_from <= time.time():
             await renewal.renew(client.operator, client.renew, config)

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -61,6 +62,17 @@ def load(path: Path) -> Operator:
     return _through_loopback(current)
 
 
+def with_coordinators(who: Operator, addresses: Sequence[str], path: Path) -> Operator:
+    """Save the addresses (host:port) of all coordinators, unless `who` has another route to them, such as a tunnel."""
+    known = {*who.address.split(",")}
+    if known >= {*addresses} or known.isdisjoint(addresses):
+        return who
+    who = msgspec.structs.replace(who, address=",".join(addresses))
+    with contextlib.suppress(OSError):
+        save(path, who)
+    return who
+
+
 def _through_loopback(who: Operator) -> Operator:
     """Replace this host's own address if the host no longer has it, so that an operator can repair that."""
     try:
@@ -94,14 +106,15 @@ def read(path: Path) -> Operator:
     except FileNotFoundError as error:
         raise Unavailable(
             f"operator configuration {path} not found",
-            "run kfctl on the host where you ran `kfctl init`, or set KUBEFORT_CONFIG and run `kfctl operator request`",
+            "run kfctl as root on a control-plane host (with one coordinator, the one that runs it), "
+            "or set KUBEFORT_CONFIG and run `kfctl operator request`",
         ) from error
     except PermissionError as error:
         raise InvalidInput(f"cannot read {path}: permission denied", "run as root (sudo kfctl ...)") from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise InvalidInput(
             f"cannot parse {path}: {error}",
-            "remove the file and run `kfctl init` as root on the coordinator's host, or copy it from that host again",
+            "remove the file and run `kfctl init` as root on a host that runs a coordinator, or copy it from there",
         ) from error
 
 

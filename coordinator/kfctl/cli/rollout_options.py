@@ -5,7 +5,9 @@ A command passes the options on with `rollout.applied_to(SomeArguments(...))`.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import os
 import shlex
 from collections.abc import Callable
 from typing import Any, get_args
@@ -85,8 +87,9 @@ def rollout_options(function: Command) -> Command:
         type=shlex.split,
         default="",
         metavar="COMMAND",
-        help="Additional health check that must exit with 0 between hosts. It runs on the coordinator's host, "
-        "without a shell.",
+        help="Additional health check that must exit with 0 between hosts. It runs on the leading coordinator's host, "
+        "without a shell. The path of a script is read now, on this machine. A binary must be on all "
+        "control-plane hosts.",
     )
     @click.option(
         "--on-unreachable",
@@ -100,6 +103,7 @@ def rollout_options(function: Command) -> Command:
         from kubefort.model.operation import GateSettings, RolloutOptions
 
         take = values.pop
+        command = tuple(take("gate_command"))
         rollout = RolloutOptions(
             max_unavailable=take("max_unavailable"),
             groups=tuple(filter(None, (take("canary"), *take("group")))),
@@ -109,13 +113,29 @@ def rollout_options(function: Command) -> Command:
                 timeout_s=take("gate_timeout"),
                 ignored=_gates(take("ignore_gates")),
                 windows=take("window"),
-                command=tuple(take("gate_command")),
+                command=command,
+                script=_script(command[0]) if command else "",
             ),
             skip_unreachable=take("on_unreachable") == "skip",
         )
         return function(*args, rollout=rollout, **values)
 
     return wrapper
+
+
+def _script(path: str) -> str:
+    """Return the content of an executable script, or "" for any other command."""
+    if "/" not in path or not os.path.isfile(path) or not os.access(path, os.R_OK | os.X_OK):
+        return ""
+    with open(path, "rb") as file:
+        content = file.read(defaults.MAX_GATE_SCRIPT + 1)
+    with contextlib.suppress(UnicodeDecodeError):
+        if content.startswith(b"#!") and len(content) <= defaults.MAX_GATE_SCRIPT:
+            return content.decode()
+    click.echo(
+        f"Warning: {path} is not a small script, so it is not copied; install it on all control-plane hosts.", err=True
+    )
+    return ""
 
 
 def _gates(names: tuple[str, ...]) -> Any:

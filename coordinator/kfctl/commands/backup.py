@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, mutating, output_option, run
+from kfctl.cli.options import Output, config_of, mutating, output_option, run
 
 
 @click.command()
@@ -19,11 +19,12 @@ from kfctl.cli.options import Output, mutating, output_option, run
 )
 @mutating()
 @output_option
-def command(file: Path, recipient: tuple[str, ...], dry_run: bool, output: Output) -> None:
+@click.pass_context
+def command(context: click.Context, file: Path, recipient: tuple[str, ...], dry_run: bool, output: Output) -> None:
     """Save an encrypted backup of the cluster.
 
-    Run this command as root on a host that runs a coordinator. The cluster keeps running. kfctl prompts for a
-    passphrase unless you set KUBEFORT_PASSPHRASE or pass --recipient.
+    Run this command as root on a host that runs a coordinator: with three, on any control-plane host. The cluster keeps
+    running. kfctl prompts for a passphrase unless you set KUBEFORT_PASSPHRASE or pass --recipient.
 
     FILE contains a new, verified etcd snapshot, the coordinator state, the CAs and all keys. It does not contain the
     bundle or the data in persistent volumes. Anyone who can decrypt it has full control of the cluster. Store it on
@@ -41,4 +42,4 @@ def command(file: Path, recipient: tuple[str, ...], dry_run: bool, output: Outpu
     """
     from kfctl.actions.backup import save
 
-    run(save(file, recipient, dry_run, output))
+    run(save(config_of(context), file, recipient, dry_run, output))

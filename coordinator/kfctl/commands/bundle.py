@@ -33,7 +33,7 @@ def command() -> None:
 def add(context: click.Context, directory: Path, dry_run: bool, output: Output) -> None:
     """Add a bundle to the coordinator.
 
-    DIR must be on the coordinator's host. With --dry-run, kfctl only verifies the files in DIR on this machine.
+    The command returns when every coordinator has a copy. With --dry-run, it only verifies the files in DIR.
 
     If the cluster has trustedKeys, the bundle must be signed. A bundle of a version that hosts run may add files, such
     as images, but may not replace or remove any.

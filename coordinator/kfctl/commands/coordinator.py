@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
-from kubefort.model.cluster import StoreKind
+from kubefort.model.cluster import StoreSetting
 
 from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating, output_option, run, timeout_option
 
@@ -106,7 +106,7 @@ def confirm_restore(context: click.Context, timeout: float, yes: bool, dry_run: 
 
 
 @command.command()
-@click.argument("kind", type=click.Choice(["sqlite", "etcd"]))
+@click.argument("kind", type=click.Choice(["auto", "sqlite", "etcd"]))
 @click.option(
     "--force", is_flag=True, help="Switch to sqlite even if etcd is unavailable, using this host's copy of the state."
 )
@@ -114,10 +114,14 @@ def confirm_restore(context: click.Context, timeout: float, yes: bool, dry_run: 
 @mutating()
 @output_option
 @click.pass_context
-def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
+def store(
+    context: click.Context, kind: StoreSetting, force: bool, timeout: float, dry_run: bool, output: Output
+) -> None:
     """Move the coordinator state to SQLite or etcd.
 
     \b
+    auto    The default: etcd as soon as there are three control-plane
+            hosts, unless etcd is external. The command does not wait.
     etcd    Every control-plane host runs a coordinator. One is the leader,
             and another takes over if it fails. Requires at least three
             control-plane hosts.
@@ -134,8 +138,8 @@ def store(context: click.Context, kind: StoreKind, force: bool, timeout: float, 
 
     \b
     Examples:
-      # Run a coordinator on every control-plane host
-      kfctl coordinator store etcd
+      # Keep one coordinator, whatever the number of control-plane hosts
+      kfctl coordinator store sqlite
       # Recover the coordinator while an external etcd is down
       kfctl coordinator store sqlite --force
     """

@@ -128,7 +128,7 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Import an etcd snapshot from a file.
 
-    FILE must be on the coordinator's host. It can be a snapshot or a backup of this cluster, or a file from
+    FILE can be a snapshot or a backup of this cluster, or a file from
     `etcdctl snapshot save`. NAME is the name to store it under. Without NAME, a snapshot that Kubefort saved keeps its
     name, and any other is called added-TIME. An imported snapshot is kept until you delete it.
 
@@ -142,12 +142,20 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
     from kubefort.model.etcd_operation import SnapshotArguments
 
     from kfctl.actions.operation import perform
+    from kfctl.api.client import connect
     from kfctl.local import staging
 
-    file = file.resolve()
-    with staging.readable(file.parent, [file.name], keep_on_error=not dry_run) as directory:
-        arguments = SnapshotArguments(name, str(directory / file.name))
-        run(perform(config_of(context), "etcd-snapshot", arguments, timeout, dry_run, output))
+    config, file = config_of(context), file.resolve()
+
+    async def send() -> None:
+        async with (
+            connect(config) as client,
+            staging.readable(client, file.parent, [file.name], keep_on_error=not dry_run) as directory,
+        ):
+            arguments = SnapshotArguments(name, str(directory / file.name))
+            await perform(config, "etcd-snapshot", arguments, timeout, dry_run, output)
+
+    run(send())
 
 
 @snapshot.command()

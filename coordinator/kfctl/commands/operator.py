@@ -166,7 +166,7 @@ def revoke(context: click.Context, name: str, force: bool, yes: bool, dry_run: b
     """Revoke the client certificates and join tokens of an operator.
 
     Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
-    `kfctl init` as root on the coordinator's host. It writes a new kfctl.json and does not change the cluster.
+    `kfctl init` as root on a coordinator's host. It writes a new kfctl.json and does not change the cluster.
 
     \b
     Examples:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     type=click.Path(path_type=Path),
     multiple=True,
     metavar="DIR",
-    help="Directory on the coordinator's host with the packages and SHA256SUMS of a release. Can be "
+    help="Directory with the packages and SHA256SUMS of a release. Can be "
     "repeated. On the first self-upgrade, also supply the installed version's packages, for rollback.",
 )
 @click.option(
@@ -57,8 +57,8 @@ def command(
 ) -> None:
     """Upgrade Kubefort itself on every host.
 
-    The command installs VERSION of the Kubefort packages on the coordinator's host, then on the other control-plane
-    hosts, then on the workers. Kubernetes keeps running. To upgrade Kubernetes, use `kfctl upgrade`.
+    The command installs VERSION of the Kubefort packages on the leader's host, then on the other control-plane hosts,
+    then on the workers. Kubernetes keeps running. To upgrade Kubernetes, use `kfctl upgrade`.
 
     If the new agent on a host does not report healthy within --rollback-timeout, that host reinstalls the previous
     packages and the rollout stops. Hosts that were already upgraded keep the new version.
@@ -73,15 +73,19 @@ def command(
     from kubefort.model.operation import SelfUpgradeArguments
 
     from kfctl.actions.operation import perform
+    from kfctl.api.client import connect
     from kfctl.local import staging
 
     config = config_of(context)
-    with contextlib.ExitStack() as stack:
-        package_dirs = []
-        for directory in directories:
-            names = [file.name for each in ("SHA256SUMS*", "k*.deb", "k*.rpm") for file in directory.glob(each)]
-            package_dirs.append(str(stack.enter_context(staging.readable(directory, names, keep_on_error=not dry_run))))
-        arguments = SelfUpgradeArguments(
-            version.removeprefix("v"), tuple(package_dirs), int(rollback_timeout), hosts=hosts
-        )
-        run(perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, dry_run, output))
+
+    async def upgrade() -> None:
+        async with connect(config) as client, contextlib.AsyncExitStack() as stack:
+            sources = []
+            for directory in directories:
+                names = [file.name for each in ("SHA256SUMS*", "k*.deb", "k*.rpm") for file in directory.glob(each)]
+                source = staging.readable(client, directory, names, keep_on_error=not dry_run)
+                sources.append(str(await stack.enter_async_context(source)))
+            arguments = SelfUpgradeArguments(version.removeprefix("v"), (*sources,), int(rollback_timeout), hosts=hosts)
+            await perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, dry_run, output)
+
+    run(upgrade())

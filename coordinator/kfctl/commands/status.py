@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
-from kfctl.cli.options import Output, config_of, output_option
+from kfctl.cli.options import Output, config_of, output_option, run
 
 
 @click.command()
@@ -49,6 +49,10 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     except KubefortError as error:
         if missing := "; ".join(each.message for each in local_missing_data()):
             raise Unavailable(f"{error.message}; on this host, {missing}", "run `kfctl doctor`") from error
+        from kfctl.actions.leaderless import hosts_down
+
+        if isinstance(error, Unavailable) and (down := run(hosts_down())):
+            raise Unavailable(f"{error.message}; {down.message}", down.command) from error
         raise
     require_found(overview)
     found = with_local_missing_data(findings(overview))

@@ -60,7 +60,7 @@ def bundle_option(function: F) -> F:
         type=click.Path(path_type=Path),
         multiple=True,
         metavar="DIR",
-        help="Bundle directory on the coordinator's host to add before the upgrade. Can be repeated.",
+        help="Bundle directory to add before the upgrade. Can be repeated.",
     )(function)
 
 
@@ -152,7 +152,7 @@ def apply(
     VERSION is a release such as v1.36.7, or a minor version such as v1.36 for its newest patch. With --bundle, or
     without internet access, that is the patch of the newest bundle.
 
-    If the coordinator has no bundle for VERSION, pass --bundle, or run the command as root on the coordinator's host,
+    If the coordinator has no bundle for VERSION, pass --bundle, or run the command as root on a control-plane host,
     which downloads the bundle.
 
     The coordinator runs the preflight checks and saves an etcd snapshot. It then drains and upgrades the control-plane

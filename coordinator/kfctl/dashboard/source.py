@@ -151,7 +151,7 @@ class Source:
             await self._disconnect()
         try:
             if self._client is None:
-                self._client = await self._connection.enter_async_context(connect(self._config))
+                self._client = await self._connection.enter_async_context(connect(self._config, wait_s=0.0))
                 self._connected = time.time()
             overview = await _limited(TIMEOUT_S, self._client, self._client.overview(HostQuery(limit=SAMPLE)))
         except KubefortError:

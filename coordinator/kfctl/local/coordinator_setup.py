@@ -9,6 +9,7 @@ from pathlib import Path
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.firewall import firewalls, rules
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model import coordinators
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.identity import Identity
@@ -30,6 +31,8 @@ async def coordinator(address: str, config: Path) -> Operator:
     Creates new credentials if they are missing, expired, revoked, or were issued by an earlier coordinator on this
     host. Raises Unavailable if the coordinator does not start, and InvalidInput if its package is not installed.
     """
+    if is_replica():
+        return await _of_replica(config)
     ca_cert_hash = (await _setup(address)).strip().rpartition("\n")[2]
     await this_host.start_service(UNIT)
     await this_host.wait_for_port(address, paths.FLEET_PORT, 60, "the coordinator", UNIT)
@@ -42,6 +45,21 @@ async def coordinator(address: str, config: Path) -> Operator:
     ):
         operator = await _admit(address)
         credentials.save(config, operator)
+    return operator
+
+
+def is_replica() -> bool:
+    """Return whether this host runs one of several coordinators, and the user may read its state."""
+    return os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
+
+
+async def _of_replica(config: Path) -> Operator:
+    """Return the credentials in `config` or, if they no longer work, those that root has on each of these hosts."""
+    await this_host.start_service(UNIT)
+    operator = _known(config)
+    if operator is None or not await _is_accepted(operator):
+        files.remove(config)
+        operator = credentials.load(config)
     return operator
 
 
@@ -87,6 +105,7 @@ async def _is_accepted(operator: Operator) -> bool:
         return False
     try:
         async with Client(operator) as client:
+            await client.wait_for_leader(coordinators.ELECTION_S)
             return not (await client.overview(NO_HOSTS)).redacted
     except Refused:
         return False

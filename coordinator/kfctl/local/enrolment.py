@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ipaddress
+import json
 import re
+import ssl
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import TypeVar
 
@@ -15,7 +20,8 @@ import grpc.aio
 import yaml
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.kubeadm.addresses import host_port, split_endpoint
+from kubefort.kubeadm.addresses import API_PORT, host_port, split_endpoint
+from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.model import document
 from kubefort.model.operation import OperationState
 from kubefort.model.spec import NodeSpec
@@ -34,6 +40,7 @@ T = TypeVar("T")
 
 AGENT = "kubefort-agent.service"
 REQUEST_TIMEOUT_S = 5.0
+LOOKUP_S = 2.0
 BUSY_S = 120.0
 """Seconds for which enrolment is retried while the coordinator listens but is too busy to answer."""
 CLEANUP_TIMEOUT_S = 600.0
@@ -100,6 +107,26 @@ def enrolled() -> Member | None:
         return Member(who, str(known[0]), True)
     except (Unavailable, FileNotFoundError, KeyError, IndexError, TypeError, yaml.YAMLError):
         return None
+
+
+async def control_planes(hosts: Sequence[str]) -> list[str]:
+    """Return the addresses of the control-plane hosts, as the API servers on `hosts` publish them to anyone, or [].
+
+    They are only hints, so the servers are not verified. A coordinator gets the token only if it has the right CA.
+    """
+
+    def ask(host: str) -> list[str]:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        try:
+            with contextlib.closing(HTTPSConnection(host, API_PORT, timeout=LOOKUP_S, context=context)) as connection:
+                connection.request("GET", "/api/v1/namespaces/kube-public/configmaps/cluster-info")
+                listed = json.loads(connection.getresponse().read(1 << 20))["metadata"]["annotations"][COORDINATORS_KEY]
+            return [str(ipaddress.ip_address(each)) for each in listed.split(",")[:16]]
+        except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            return []
+
+    return [each for found in await asyncio.gather(*(asyncio.to_thread(ask, host) for host in hosts)) for each in found]
 
 
 async def can_verify(member: Member, target: JoinTarget) -> bool:
@@ -270,7 +297,10 @@ async def own_states(
     """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
     check_valid(member.identity)
     request = wire.WatchOwnOperationRequest(resume=resume, ignored_checks=ignored)
-    async with identity.channel(member.fleet_address, member.identity) as channel:
+    spec, addresses = stored_spec(), [member.fleet_address]
+    if spec is not None and spec.store_epoch:  # the leader can change
+        addresses = [host_port(each.address, paths.FLEET_PORT) for each in spec.control_planes()]
+    async with identity.channel(",".join(addresses), member.identity) as channel:
         try:
             async for answer in FleetServiceStub(channel).WatchOwnOperation(request):
                 yield document.decode(answer.operation, OperationState, "the coordinator's operation")

@@ -1,17 +1,24 @@
-"""Hand files to the coordinator, which runs as root without capabilities and so cannot read other users' files."""
+"""Hand files to the leading coordinator, which may be on another host, and cannot read other users' files."""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import ipaddress
 import os
 import shutil
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
-from kubefort.errors import KubefortError
-from kubefort.system import files, paths, untrusted_files
+from kubefort.errors import KubefortError, describe
+from kubefort.model.fleet import NO_HOSTS
+from kubefort.system import paths, untrusted_files
+
+from kfctl.api.client import Client
+from kfctl.local import this_host
+
+CHUNK = 2 << 20
 
 
 def _allows(path: Path, wanted: int) -> bool:
@@ -29,42 +36,49 @@ def is_hidden(file: Path) -> bool:
         return False
 
 
-@contextlib.contextmanager
-def readable(directory: Path, names: Iterable[str], *, keep_on_error: bool = False) -> Iterator[Path]:
-    """Yield a directory in which the coordinator can read the files `names`: `directory` itself, or a temporary copy.
+@contextlib.asynccontextmanager
+async def readable(
+    client: Client, directory: Path, names: Iterable[str], *, keep_on_error: bool = False
+) -> AsyncIterator[Path]:
+    """Yield a directory in which the leader can read those of the files `names` that exist: `directory`, or an upload.
 
-    Set `keep_on_error` if an operation may still need the copy after kfctl has stopped following it.
+    Set `keep_on_error` if an operation may still need the upload after kfctl has stopped following it.
     """
     directory = directory.absolute()
     names = [name for name in names if os.path.isfile(directory / name)]
-    if os.geteuid() != 0 or not paths.COORDINATOR.is_dir() or not any(is_hidden(directory / name) for name in names):
+    if not names or (not any(is_hidden(directory / name) for name in names) and await _leads_here(client)):
         yield directory
         return
-    copy = paths.INCOMING / f"copy-{hashlib.sha256(bytes(directory)).hexdigest()[:12]}"
-    is_needed = False
+    # A repeated command uses the same path, and so continues the same operation.
+    upload, is_needed = hashlib.sha256(os.fsencode(f"{this_host.hostname()}{directory}")).hexdigest()[:16], False
     try:
-        _copy(directory, copy, names)
+        await client.upload(upload)
+        copies = [await _upload(client, upload, directory, name) for name in names]
         is_needed = keep_on_error
-        yield copy
+        yield Path(copies[0])
         is_needed = False
     finally:
-        if not is_needed:
-            discard(copy)
+        with contextlib.suppress(KubefortError):  # the coordinator deletes it after a day
+            if not is_needed:
+                await client.upload(upload)
 
 
-def _copy(source: Path, target: Path, names: list[str]) -> None:
-    shutil.rmtree(target, ignore_errors=True)
+async def _leads_here(client: Client) -> bool:
+    address = (await client.overview(NO_HOSTS)).address
+    return not address or ipaddress.ip_address(address).is_loopback or address in await this_host.addresses()
+
+
+async def _upload(client: Client, upload: str, directory: Path, name: str) -> str:
     try:
-        files.make_directory(paths.INCOMING, 0o700)
-        for name in names:
-            files.make_directory((target / name).parent)
-            with untrusted_files.open_regular(source, name) as reader, (target / name).open("wb") as writer:
-                shutil.copyfileobj(reader, writer)
+        with untrusted_files.open_regular(directory, name) as file:
+            target = await client.upload(upload, name)
+            while data := file.read(CHUNK):
+                await client.upload(upload, name, file.tell() - len(data), data)
     except OSError as error:
         raise KubefortError(
-            f"cannot copy {source} to {paths.INCOMING} for the coordinator: {error.strerror}",
-            f"use regular files instead of links, and check the free space with `df -h {paths.STATE}`",
+            f"cannot read {directory / name}: {describe(error)}", "use regular files, not links"
         ) from error
+    return target
 
 
 def discard(directory: Path) -> None:

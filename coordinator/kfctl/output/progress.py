@@ -154,7 +154,7 @@ def timeout_error(last: OperationState | None, timeout: float, beginning: str) -
     """Return the error for an operation that timed out, with its title and what it is waiting for."""
     if last is None:
         return KubefortError(
-            f"timed out after {timeout:.0f}s waiting for {beginning}", "run `kfctl status` on the coordinator's host"
+            f"timed out after {timeout:.0f}s waiting for {beginning}", "run `kfctl status` on a control-plane host"
         )
     running = [phase for phase in last.phases if phase.status == "running"]
     what = "".join(f"; {p.title}" + (f": waiting for {p.waiting_for}" if p.waiting_for else "") for p in running)

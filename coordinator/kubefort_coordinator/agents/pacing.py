@@ -24,6 +24,11 @@ class Pace:
     report_s: float = 0.0
     spread_s: float = 0.0
 
+    @property
+    def keepalive_s(self) -> int:
+        """The interval of the TCP keepalives that the coordinator's kernel sends to the host's."""
+        return max(1, round(self.ping_s / 10))
+
 
 def pace_for(workers: int) -> Pace:
     """Return the pace of each of this many workers."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,14 +10,12 @@ import msgspec
 from kubefort.model import reasons
 from kubefort.model.status import NodeStatus
 from kubefort.model.text import quoted
-from kubefort.system.retry import within
 
 from kubefort_coordinator.agents.pacing import DEFAULT_PING_S, Pace
 from kubefort_coordinator.util.notifier import Notifier
 
-KUBELET_PORT = 10250
-TIMEOUT_S = 0.5
-"""Seconds to wait for a TCP response. On a local network, a running host responds almost immediately."""
+SILENT_S = 0.4
+"""A host whose kernel is this late with an acknowledgement has missed a TCP keepalive."""
 NOTIFY_S_PER_HOST = 0.25 / 5000
 """In a large fleet, changes are announced together after this delay, because each waiter looks at every host."""
 
@@ -39,6 +36,7 @@ class AgentSession:
         reports: How many statuses the agent has sent. Pings do not count.
         asked: How often the coordinator has asked for a status that was not due.
         drift_repairs: The number of DriftRepaired events that the agent sent to this coordinator.
+        kernel_overdue_s: See Connection.kernel_overdue_s, for the agent's newest connection.
     """
 
     disconnected_at: float
@@ -55,6 +53,7 @@ class AgentSession:
     asked: int = 0
     reports: int = 0
     drift_repairs: int = 0
+    kernel_overdue_s: Callable[[], float] = float
     _seen_at: float = 0.0
 
     def saw(self, now: float) -> None:
@@ -70,18 +69,6 @@ class AgentSession:
             facts = msgspec.structs.replace(facts, time=facts.time and facts.time + passed)
             self.status = msgspec.structs.replace(self.status, facts=facts)
             self.saw(now)
-
-
-async def is_reachable(address: str) -> bool:
-    """Return whether a host is up: it accepts or actively refuses a connection to the kubelet port."""
-    try:
-        _, writer = await within(TIMEOUT_S, asyncio.open_connection(address, KUBELET_PORT))
-    except ConnectionRefusedError:
-        return True
-    except (OSError, TimeoutError):
-        return False
-    writer.close()
-    return True
 
 
 def _stable_fields(status: NodeStatus) -> NodeStatus:
@@ -125,6 +112,11 @@ class AgentSessions:
     def is_overdue(self, host: str) -> bool:
         """Return whether a host is disconnected, and is not just a large fleet's worker that waits to reconnect."""
         return not self.session(host).connections and (not self._pace(host).spread_s or self._overdue_s(host) > 0)
+
+    def answers(self, host: str) -> bool:
+        """Return whether a host is connected, and its kernel has acknowledged the last TCP keepalive."""
+        session = self.session(host)
+        return session.connections > 0 and session.kernel_overdue_s() < SILENT_S
 
     def _overdue_s(self, host: str) -> float:
         session, pace = self.session(host), self._pace(host)

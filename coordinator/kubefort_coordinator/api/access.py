@@ -72,6 +72,8 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/IssueKubeconfig": Access(role="admin"),
     "/kubefort.v1.ControlService/GetClusterFile": Access(role="admin", audited=False),
     "/kubefort.v1.ControlService/StoreFile": Access(role="admin"),
+    "/kubefort.v1.ControlService/UploadFile": Access(role="admin", audited=False),  # the request that uses it is
+    "/kubefort.v1.ControlService/RecordBackup": Access(role="admin"),
     "/kubefort.v1.ControlService/AddBundle": Access(role="admin"),
     "/kubefort.v1.ControlService/ListBundles": Access(role="viewer", audited=False),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -65,7 +66,7 @@ class Auditor:
 
     def _unary(self, method: str, inner: Handler) -> Handler:
         async def call(request: Any, context: Any) -> Any:
-            with self._call(method, request) as details:
+            with self._coordinator.requests, self._call(method, request) as details:
                 response = await inner(request, context)
                 details |= describe_response(response) if ACCESS[method].audited else {}
                 return await self._redacted(method, response, context)
@@ -180,6 +181,8 @@ def describe_request(request: Any) -> dict[str, str]:
         arguments = document.decode(getattr(request, "arguments", b"{}"), _Gated, "the arguments")
         if arguments.gate.command:  # only the binary: its arguments can hold a secret
             details["gateCommand"] = printable(arguments.gate.command[0], _LIMIT)
+        if arguments.gate.script:
+            details["gateScriptSha256"] = hashlib.sha256(arguments.gate.script.encode()).hexdigest()
     if id := getattr(request, "id", ""):
         is_token = request.DESCRIPTOR.name == "DeleteTokenRequest"
         details |= {"token": _token_id(id)} if is_token else {"operation": printable(id.partition(".")[0], _LIMIT)}

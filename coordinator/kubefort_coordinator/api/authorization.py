@@ -107,7 +107,7 @@ def require_role(caller: Caller, required: OperatorRole, what: str, records: Rec
 def check_key(caller: Caller, records: Records) -> None:
     """Raise Refused if the caller is unknown, or its key was replaced or revoked."""
     if caller.organization == identity.OPERATORS:
-        hint = "run `kfctl init` as root on the coordinator's host to issue a new client certificate"
+        hint = "run `kfctl init` as root on a host that runs a coordinator to issue a new client certificate"
         operator = records.operator(caller.name)
         known = operator.key_hashes if operator else None
     else:

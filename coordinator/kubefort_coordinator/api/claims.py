@@ -30,7 +30,7 @@ def check_replacement(token: TokenRecord, known: HostRecord) -> None:
     if token.host != known.name:
         raise Refused(
             f"{known.name} is already enrolled, and this token is only for new hosts",
-            f"run `kfctl node readmit {known.name}` on the coordinator host, then run the command that it prints",
+            f"run `kfctl node readmit {known.name}` on a control-plane host, then run the command that it prints",
         )
 
 

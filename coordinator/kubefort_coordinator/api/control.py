@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator
@@ -28,7 +29,14 @@ from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
 from kubefort_coordinator.api.authorization import CALLER
 from kubefort_coordinator.api.overview import Overviews
-from kubefort_coordinator.cluster import bundle_admission, clocks, etcd_status, power_guards
+from kubefort_coordinator.cluster import (
+    backup_coverage,
+    bundle_admission,
+    clocks,
+    etcd_status,
+    power_guards,
+    replication,
+)
 from kubefort_coordinator.cluster.services import keys
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import node_of
@@ -184,12 +192,15 @@ class Control(ControlServiceServicer):
             labels=labels,
             taints=taints,
         )
-        settings, ca_cert_hash = self._coordinator.records.settings(), self._coordinator.pki.ca_cert_hash
-        command = f"kfctl join {settings.address} --token {token} --ca-cert-hash {ca_cert_hash}"
+        address, ca_cert_hash = (
+            ",".join(replication.join_addresses(self._coordinator)),
+            self._coordinator.pki.ca_cert_hash,
+        )
+        command = f"kfctl join {address} --token {token} --ca-cert-hash {ca_cert_hash}"
         return wire.CreateTokenResponse(
             token=token,
             join_command=command,
-            address=settings.address,
+            address=address,
             ca_cert_hash=ca_cert_hash,
             expires=self._coordinator.clock() + (request.lifetime_s or TOKEN_LIFETIME_S),
         )
@@ -276,7 +287,21 @@ class Control(ControlServiceServicer):
     async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
         manifest = await bundle_admission.add(self._coordinator, Path(request.directory), tuple(request.initial_keys))
         memory.trim()
-        return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version)
+        not_copied = await replication.copied(self._coordinator)
+        return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version, not_copied=not_copied)
+
+    async def UploadFile(self, request: wire.UploadFileRequest, context: Any) -> wire.UploadFileResponse:
+        uploads = self._coordinator.uploads
+        if not request.name:
+            await asyncio.to_thread(uploads.remove, request.upload)
+            return wire.UploadFileResponse()
+        directory = await asyncio.to_thread(uploads.write, request.upload, request.name, request.offset, request.data)
+        return wire.UploadFileResponse(directory=str(directory))
+
+    async def RecordBackup(self, request: wire.RecordBackupRequest, context: Any) -> wire.RecordBackupResponse:
+        backup_coverage.record(self._coordinator.directory, request.receipt)
+        self._coordinator.events.record("", "BackupSaved", f"a backup was saved on {CALLER.get().address}")
+        return wire.RecordBackupResponse()
 
     async def GetClusterFile(self, request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
         from kubefort_coordinator.operations.apply import view  # it loads the YAML parser

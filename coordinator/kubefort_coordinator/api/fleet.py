@@ -11,6 +11,7 @@ from typing import Any
 
 import kubefort
 from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model import bounds, document, reasons
 from kubefort.model.access import AuditEntry
@@ -36,7 +37,7 @@ from kubefort_coordinator.api.host_limits import limited
 from kubefort_coordinator.api.transport.metering import CONNECTION
 from kubefort_coordinator.artifacts.bundles import CHUNK
 from kubefort_coordinator.artifacts.downloads import RateLimiter, rate_limit
-from kubefort_coordinator.cluster import announcements, fleet_ca, power, self_upgrade, snapshots
+from kubefort_coordinator.cluster import announcements, fleet_ca, power, replication, self_upgrade, snapshots
 from kubefort_coordinator.cluster.preflight import check_clock
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.route_feed import Subscriber
@@ -212,7 +213,8 @@ class Fleet(FleetServiceServicer):
         for id, names in self._coordinator.key_requests.pending(host).items():
             yield id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names))
         for id, probe in self._coordinator.probes.pending(host).items():
-            asked = wire.ProbeHost(id=id, address=probe.address, ports=probe.ports, controls=probe.controls)
+            asked = wire.ProbeHost(id=id)
+            asked.MergeFrom(probe)
             yield id, wire.ConnectResponse(probe=asked)
         for relay in self._coordinator.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
@@ -393,7 +395,10 @@ class Fleet(FleetServiceServicer):
     async def GetTrust(self, request: wire.GetTrustRequest, context: Any) -> wire.GetTrustResponse:
         caller = CALLER.get()
         fleet_ca.confirm_operator(self._coordinator, caller.name, caller.key)
-        return wire.GetTrustResponse(trust=fleet_ca.trust(self._coordinator, caller.key))
+        coordinator = self._coordinator
+        planes = coordinator.hosts.control_planes("node") if replication.wanted(coordinator) else ()
+        addresses = [host_port(each.address, coordinator.fleet_port) for each in planes]
+        return wire.GetTrustResponse(trust=fleet_ca.trust(coordinator, caller.key), coordinators=addresses)
 
     async def WatchOwnOperation(
         self, request: wire.WatchOwnOperationRequest, context: Any
@@ -429,6 +434,8 @@ def begin_pacing(coordinator: Coordinator, host: str, ping_s: float) -> wire.Con
     heard = (lambda: session.heard(coordinator.clock())) if session.paced else None
     if (connection := CONNECTION.get(None)) is not None:
         connection.expect(silence_limit(ping_s), heard)
+        connection.keep_alive(coordinator.pacing.of(host).keepalive_s)
+        session.kernel_overdue_s = connection.kernel_overdue_s
     return _pace(coordinator, host) if ping_s else None
 
 

@@ -11,12 +11,13 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import ClusterHealth, HostHealth, Problem
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.phases import summarized
+from kubefort.system.reachability import is_reachable
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
-from kubefort_coordinator.agents.sessions import is_reachable
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.fleet_view import FleetView, without_hosts
+from kubefort_coordinator.cluster.health import single_points
 from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.cluster.power_view import BmcCheck
 from kubefort_coordinator.context import Coordinator
@@ -47,10 +48,10 @@ class Overviews:
         probe = self._probe(rows)
         if request.check_health:
             checking = self._checker.check(rows, query, thorough=request.thorough)
-            (answers, health), bmcs, _ = await asyncio.gather(
-                checking, self._check_bmcs(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
+            (answers, health), risks, _ = await asyncio.gather(
+                checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
             )
-            health = replace(health, problems=(*health.problems, *bmcs))
+            health = replace(health, problems=(*health.problems, *risks))
         if probe is not None:
             patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
             await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
@@ -67,8 +68,13 @@ class Overviews:
         """Return the state of the cluster as one document, without any check."""
         return self._build(self._view.rows(), query, {}, None, math.inf)[0]
 
-    async def _check_bmcs(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
-        return await self._bmcs.problems({row.name for row in fleet.matching(rows, query)}) if thorough else []
+    async def _risks(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
+        """Return what would go wrong if a host died. Only `kfctl doctor` asks."""
+        if not thorough:
+            return []
+        names = {row.name for row in fleet.matching(rows, query)}
+        bmcs, workloads = await asyncio.gather(self._bmcs.problems(names), single_points.check(self._coordinator))
+        return [*bmcs, *workloads]
 
     def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:
         """Start to find out whether the first few disconnected hosts respond on the network."""

@@ -22,7 +22,7 @@ def resume_join(records: Records, runner: Runner, record: OperationRecord, ignor
     state = record.state
     if state.kind != "join" or state.status not in ("failed", "aborted", "paused"):
         return
-    hint = f"on the coordinator host, {journal.resume_hint(state.id)}"
+    hint = f"on a control-plane host, {journal.resume_hint(state.id)}"
     if state.status != "failed":
         raise Refused(f"cannot resume {state.id} from this host: it was {state.status}", hint)
     if record.host_resumes >= MAX_RESUMES:

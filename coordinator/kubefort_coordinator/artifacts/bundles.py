@@ -16,6 +16,7 @@ from kubefort.model.spec import Artifact
 from kubefort.system import files, paths, untrusted_files
 from kubefort.system.etcdutl import TOOLS
 
+from kubefort_coordinator.artifacts.uploads import UPLOADS
 from kubefort_coordinator.util.disk_space import disk_full_error, require_disk_space
 
 CHUNK = untrusted_files.CHUNK
@@ -89,7 +90,7 @@ class Bundles:
         require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
         for artifact in manifest.artifacts:
             files.make_directory((fresh / artifact.file).parent, 0o700)
-            is_linked = _link(source, fresh, artifact.file)
+            is_linked = _link(source, fresh, artifact.file, (paths.INCOMING, self._directory.with_name(UPLOADS)))
             _verify(fresh if is_linked else source, artifact, None if is_linked else fresh / artifact.file)
         bundle.file.write(fresh)
         for directory in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
@@ -204,10 +205,10 @@ class Bundles:
         raise Refused(f"no bundle has the artifact {sha256}")
 
 
-def _link(source: Path, target: Path, name: str) -> bool:
-    """Hard-link a file that kfctl put into paths.INCOMING, where no other user can change it, and return success."""
+def _link(source: Path, target: Path, name: str, private: Iterable[Path]) -> bool:
+    """Hard-link a file below a `private` directory, where no other user can change it, and return success."""
     file = Path(os.path.realpath(source)) / name
-    if Path(os.path.realpath(paths.INCOMING)) not in file.parents or str(file) != os.path.realpath(file):
+    if not any(Path(os.path.realpath(each)) in file.parents for each in private) or str(file) != os.path.realpath(file):
         return False
     try:
         with untrusted_files.open_regular(file.parent, file.name) as opened:

@@ -13,11 +13,13 @@ from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.cluster import HostKubelet
 from kubefort.model.overview import BackupOverview
+from kubefort.system import files, paths
 from msgspec.structs import replace
 
 from kubefort_coordinator.state.records import Records
 
-RECEIPT = "last-backup.json"
+RECEIPT = paths.BACKUP_RECEIPT.name
+MAX_RECEIPT_BYTES = 1 << 20
 
 _KEYS = ("pki/fleet-ca.", "pki/snapshots.key", "pki/cluster/", "secrets/", "s3-credentials")
 _REPLACEABLE = ("secrets/vip-key-", "secrets/service-key-", "secrets/store-key-")
@@ -55,14 +57,21 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
     )
 
 
+def record(directory: Path, content: bytes) -> None:
+    """Keep the receipt of a backup that another coordinator's host has saved. Raises InvalidInput."""
+    if len(content) > MAX_RECEIPT_BYTES:
+        raise InvalidInput(f"the receipt has {len(content)} bytes, expected at most {MAX_RECEIPT_BYTES}")
+    files.write(directory / RECEIPT, document.encode(document.decode(content, Receipt, "the receipt")), 0o600)
+
+
 def last_backup(directory: Path, records: Records) -> BackupOverview | None:
     """Compare the last backup with the coordinator in `directory`; None if there is no readable receipt."""
     try:
         then = document.decode((directory / RECEIPT).read_bytes(), Receipt, RECEIPT)
     except (OSError, InvalidInput):
         return None
-    paths = (*directory.glob("pki/**/*"), *directory.glob("secrets/**/*"), directory / "s3-credentials")
-    names = (path.relative_to(directory).as_posix() for path in paths if path.is_file())
+    found = (*directory.glob("pki/**/*"), *directory.glob("secrets/**/*"), directory / "s3-credentials")
+    names = (path.relative_to(directory).as_posix() for path in found if path.is_file())
     now = receipt({name: (directory / name).read_bytes() for name in names if _is_key(name)}, records, 0.0)
     return BackupOverview(then.created, _differing(now.keys, then.keys), _differing(now.state, then.state))
 

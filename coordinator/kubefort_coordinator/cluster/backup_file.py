@@ -25,6 +25,7 @@ from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.model import document, restore
 from kubefort.system import files, paths
 
+from kubefort_coordinator.artifacts.uploads import UPLOADS
 from kubefort_coordinator.clients.helm import WORKSPACE
 from kubefort_coordinator.cluster import backup_coverage
 from kubefort_coordinator.state.audit import SPOOL
@@ -43,7 +44,17 @@ MAX_BYTES = 1 << 30
 
 _TEMPORARY = ".backup-"
 _EXCLUDED = {
-    *(paths.BEFORE_MIGRATION.name, MIGRATED, "bundles", "packages", "snapshots", SPOOL, WORKSPACE, restore.PLAN),
+    *(
+        paths.BEFORE_MIGRATION.name,
+        MIGRATED,
+        "bundles",
+        "packages",
+        "snapshots",
+        UPLOADS,
+        SPOOL,
+        WORKSPACE,
+        restore.PLAN,
+    ),
     *(a + b for a in (RECORD, REPLICA) for b in ("", "-wal", "-shm")),
 }
 _NAME = re.compile(r"(?!\.\.?\Z)[^\0]{1,200}")

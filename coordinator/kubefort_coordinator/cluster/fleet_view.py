@@ -150,6 +150,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         unconfirmed=coordinator.records.is_unconfirmed(),
         data_problem=record.data_problem if record else "",
         store=coordinator.store_kind,
+        store_wait=coordinator.store_wait,
         address=coordinator.records.settings().address,
         moved=coordinator.records.settings().moved,
         csrs=external_ca.pending_csrs(coordinator.records),

@@ -11,8 +11,8 @@ from typing import Literal
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.power import PowerReading
+from kubefort.system import reachability
 
-from kubefort_coordinator.agents import sessions
 from kubefort_coordinator.clients.etcd.quorum import MemberHealth, quorum, without_quorum
 from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.clients.kubernetes.drain import full_name
@@ -119,7 +119,7 @@ async def not_off(coordinator: Coordinator, host: HostRecord, confirmed_at: floa
 
     Its BMC must say so, unless an operator did at `confirmed_at`. Neither is believed against a sign of life.
     """
-    reading, responds = await asyncio.gather(power.read(coordinator, host), sessions.is_reachable(host.address))
+    reading, responds = await asyncio.gather(power.read(coordinator, host), reachability.is_reachable(host.address))
     if reading.state == "on" and reading.identity != "differs":
         return "its BMC reports that it is on"
     if responds:

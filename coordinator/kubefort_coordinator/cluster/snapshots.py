@@ -149,7 +149,7 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
         size, created = file.stat().st_size, file.stat().st_mtime
         is_encrypted = backup_file.is_own(file) or encrypted_only
     except OSError as error:
-        raise InvalidInput(f"{file}: {error.strerror}", "specify a file on the coordinator's host") from error
+        raise InvalidInput(f"{file}: {error.strerror}", "check the path of the file") from error
     require_space_for(coordinator, size * (COMPRESSION_RATIO if is_encrypted else 1))
     async with workspace(coordinator) as work:
         plain, encrypted = work / "snapshot.db", work / "snapshot.encrypted"

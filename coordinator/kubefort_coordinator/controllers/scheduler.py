@@ -1,4 +1,4 @@
-"""Start scheduled operations: etcd snapshots, etcd repairs, virtual IP key rotation, reboots, the return to etcd."""
+"""Start scheduled operations: etcd snapshots, etcd repairs, virtual IP key rotation, reboots and add-on repairs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.system import log
 
-from kubefort_coordinator.cluster import backup_coverage, etcd_data, etcd_repair, replication, snapshots, vip
+from kubefort_coordinator.cluster import backup_coverage, etcd_data, etcd_repair, snapshots, vip
 from kubefort_coordinator.cluster.addons import drift
 from kubefort_coordinator.cluster.health.host_health import not_converged
 from kubefort_coordinator.cluster.services import keys
@@ -109,7 +109,6 @@ async def _rotate(coordinator: Coordinator) -> Document | None:
 JOBS: tuple[tuple[str, Callable[[Coordinator], Awaitable[Document | None]]], ...] = (
     ("defragment-etcd", etcd_repair.needs_defragmentation),
     ("rebuild-etcd", _rebuild),
-    ("store", replication.return_due),
     ("etcd-snapshot", _snapshot),
     ("vip-rotate-key", _rotate),
     ("reboot", reboot_schedule.due),
@@ -123,6 +122,7 @@ async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTE
     while True:
         await asyncio.sleep(every)
         coordinator.audit.flush()  # collects the entries of local commands
+        coordinator.uploads.expire()
         with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
             await etcd_data.watch(coordinator)
         # With unexpected data, even a rebuild does harm: the member that fails may have the only good data.

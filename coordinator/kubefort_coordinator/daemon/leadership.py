@@ -1,6 +1,6 @@
 """Leader election. With SQLite the process always serves; with etcd, only while it holds the lease.
 
-    standalone ──`store etcd`──▶ follower ◀──▶ leader ──`store sqlite`──▶ standalone
+    standalone ── three control-plane hosts ──▶ follower ◀──▶ leader ── one, or `store sqlite` ──▶ standalone
 
 A self-upgrade and an etcd restore go to standalone and back by themselves (see operations.ha.store).
 
@@ -179,7 +179,7 @@ class LeaderElection:
                 await replica.store.hand_over(replica.config.address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
-        """Serve until the state must migrate to the other store, or until the replica loses the lease."""
+        """Serve until the state must migrate to the other store, or until the replica loses the lease or resigns."""
         server, tasks = Server(coordinator), list[asyncio.Task[object]]()
         if (countdown := self._countdown()) is not None:  # continue what an earlier leader or process began
             coordinator.shutdown.begin(countdown)
@@ -187,7 +187,7 @@ class LeaderElection:
             await server.start(self.listen)
             self.serving, self.server = coordinator, server
             notify("READY=1")
-            tasks += [asyncio.create_task(server.wait()), asyncio.create_task(coordinator.moves.wait())]
+            tasks += map(asyncio.create_task, (server.wait(), coordinator.moves.wait(), coordinator.resigns.wait()))
             tasks += map(
                 asyncio.create_task,
                 (

@@ -7,8 +7,10 @@ agent downloads bundles and snapshots.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import stat
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -20,6 +22,7 @@ from kubefort.model.coordinators import Coordinators
 from kubefort.pki import identity
 from kubefort.system import files, paths
 
+from kubefort_coordinator.artifacts.bundles import Bundles
 from kubefort_coordinator.clients.etcd.election import LEADER, campaign
 from kubefort_coordinator.clients.etcd.keyspace import Access, Keyspace
 from kubefort_coordinator.cluster.backup_coverage import RECEIPT
@@ -33,6 +36,7 @@ from kubefort_coordinator.state.store.sqlite import SqliteStore
 REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
+RELUCTANCE_S = 4.0
 _HOST_FILES = f"secrets/{host_files.SECRET_PREFIX}"
 _PRUNED = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _HOST_FILES)
 
@@ -47,7 +51,7 @@ class Replica:
             directory / paths.REPLICA.name, self._keys, _read(initial_config.key), self._store_key_files
         )
         self.in_thread = self._keys.in_thread
-        self._files_index = 0
+        self._files_index, self._vacant_since = 0, math.inf
         self._replicated: object = None
 
     @property
@@ -68,7 +72,9 @@ class Replica:
     def step(self) -> bool:
         """Catch up, and campaign if there is no leader. Return True if the state was handed over to this host."""
         head = self.store.catch_up()
-        if not head.successor and (head.last or self._may_start_log()) and not self._keys.get(LEADER):
+        is_vacant = not head.successor and (head.last or self._may_start_log()) and not self._keys.get(LEADER)
+        self._vacant_since = min(self._vacant_since, time.monotonic()) if is_vacant else math.inf
+        if is_vacant and (not head.last or time.monotonic() - self._vacant_since >= self._reluctance_s()):
             self.require_no_competing_leader(0.5)
             self.store.leadership = campaign(self._keys, self.config.address)
             head = self.store.catch_up() if self.is_leader else head  # the previous leader's final writes
@@ -78,6 +84,16 @@ class Replica:
             self._write_key_files()
             self._files_index = head.last
         return bool(head.successor) and head.successor == self.config.address
+
+    def _reluctance_s(self) -> float:
+        """Return the head start of the other coordinators, if this one lacks a bundle or its host is being removed."""
+        records = Records(self.store)
+        for host in (each for each in records.control_plane_hosts() if each.address == self.config.address):
+            spec, running = records.spec(host.name), (e for e in records.operations() if e.state.status == "running")
+            has_bundles = all(map(Bundles(self._directory / "bundles").has, spec.bundles if spec else ()))
+            if not has_bundles or any(each.state.kind == "reset" and host.name in each.hosts for each in running):
+                return RELUCTANCE_S
+        return 0.0
 
     def catch_up_without_quorum(self) -> None:
         """Apply the newest entries that any etcd member has committed, so that a takeover loses the least."""

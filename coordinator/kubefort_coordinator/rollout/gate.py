@@ -193,7 +193,7 @@ class HealthGate(Phase):
         if wait := next(filter(None, await asyncio.gather(*checks)), ""):
             watch.healthy_since = None
             return wait
-        if self.settings.command and (wait := await health_gates.command(self.settings.command, self.hosts)):
+        if self.settings.command and (wait := await health_gates.command(coordinator, self.settings, self.hosts)):
             watch.healthy_since = None
             return wait
         counted, polled_at = "errors" not in ignored, coordinator.monotonic()

@@ -17,6 +17,7 @@ from kubefort.kubeadm.run_modes import VIP
 from kubefort.model import bgp, windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import GateName, GateSettings, RolloutOptions
+from kubefort.model.rollout_defaults import MAX_GATE_SCRIPT
 
 from kubefort_coordinator.cluster.rollout_order import in_journalled_order, rollout_order
 from kubefort_coordinator.context import Coordinator
@@ -162,10 +163,14 @@ def check(options: RolloutOptions, coordinator: Coordinator) -> None:
         )
     for text in options.gate.windows:
         windows.parse(text)
-    if options.gate.command and shutil.which(options.gate.command[0]) is None:
+    if len(options.gate.script) > MAX_GATE_SCRIPT:
         raise InvalidInput(
-            f"executable {options.gate.command[0]} not found on the coordinator's host",
-            "pass an absolute path to --gate-command, and make the file executable",
+            f"the gate's script has {len(options.gate.script)} characters, expected at most {MAX_GATE_SCRIPT}"
+        )
+    if options.gate.command and not options.gate.script and shutil.which(options.gate.command[0]) is None:
+        raise InvalidInput(
+            f"executable {options.gate.command[0]} not found on {coordinator.records.settings().address}",
+            "pass an executable script to --gate-command, or install the binary on every control-plane host",
         )
     coordinator.hosts.require_unpaused(*sorted({*options.hosts} - {*options.skipped}))
 

@@ -123,6 +123,8 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     if not is_name(cluster.domain):
         found.append(Problem("domain", f'"{cluster.domain}" is not a DNS domain'))
     found += _endpoint(cluster.endpoint)
+    if cluster.dead_host_seconds and not 3 <= cluster.dead_host_seconds <= 60:
+        found.append(Problem("deadHostSeconds", f"is {cluster.dead_host_seconds}, expected 3 to 60, or 0 for off"))
     if cluster.vip is not None:
         found += _vip(cluster.vip, hosts)
     found += _load_balancer(cluster)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kubefort.diagnosis import hosts, releases, vip
+from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.crash_signatures import explain
 from kubefort.model.health import Problem, Reason
@@ -23,16 +24,22 @@ LATE_SNAPSHOT_S = 2 * 3600.0
 """The grace period for a scheduled snapshot. A failed snapshot is retried after an hour."""
 
 _RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
+_DOWN = (Reason.HOST_UNREACHABLE, Reason.HOST_OFF, Reason.HOST_FENCED, Reason.HOST_HELD_OFF)
 
 
 def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]:
-    """Return all problems, the most general first. `advice` adds the lasting risks of a cluster that works."""
+    """Return all problems: hosts that are down, and then the most general first.
+
+    `advice` adds the lasting risks of a cluster that works.
+    """
+    of_hosts = [*hosts.problems(overview)]
     return (
+        *(each for each in of_hosts if each.reason in _DOWN),
         *_coordinator(overview),
         *_etcd_data(overview),
         *_operations(overview),
         *_blocked(overview),
-        *hosts.problems(overview),
+        *(each for each in of_hosts if each.reason not in _DOWN),
         *_quorum(overview),
         *(overview.health.problems if overview.health else ()),
         *overview.service_problems,
@@ -43,6 +50,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *_reboots(overview),
         *_fleet_ca(overview),
         *_even_members(overview),
+        *(_single_endpoint(overview) if advice else ()),
         *(_single_coordinator(overview) if advice else ()),
         *(releases.problems(overview) if advice else ()),
     )
@@ -119,8 +127,7 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
                 Reason.ETCD_QUORUM_LOST,
                 f"etcd has no quorum among reachable hosts: {reachable} of {len(reports)} members, {needed} required",
                 f"the coordinator cannot reach {names}",
-                f"restore power and network to {names}; etcd then recovers automatically\n"
-                "kfctl etcd restore --from-host HOST --dry-run    # only if they are permanently lost",
+                power_on_hint(unreachable),
             )
         return
     lost = [name for name, cause in ended.items() if cause is not None and cause.unusable]
@@ -131,6 +138,14 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
         command = "kfctl etcd restore SNAPSHOT --dry-run    # shows what would be lost; see `kfctl etcd snapshot list`"
     what = f"etcd has no quorum: {running} of {len(reports)} members running, {needed} required"
     yield Problem(Reason.ETCD_QUORUM_LOST, what, f"the etcd data on {', '.join(lost)} is lost" if lost else "", command)
+
+
+def power_on_hint(names: Sequence[str]) -> str:
+    """Return the fix for an etcd whose quorum is on hosts that are down. It suggests nothing that loses data."""
+    return (
+        f"power on {' or '.join(names)}, or repair the network; the cluster then recovers by itself\n"
+        'only if they can never start again, follow "Recover from a lost etcd quorum" in the documentation'
+    )
 
 
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
@@ -231,12 +246,31 @@ def _blocked(overview: Overview) -> Iterator[Problem]:
             )
 
 
+def _single_endpoint(overview: Overview) -> Iterator[Problem]:
+    """Warn if several hosts reach the API through one of them."""
+    planes = {host.address: host.name for host in overview.control_planes}
+    if overview.cluster is None or overview.summary.hosts < 2 or not (what := on_one_host(overview.cluster, planes)):
+        return
+    why = "if that host is lost, kubectl stops working"
+    if overview.cluster.load_balancer != "local" or len(planes) == 1:
+        why += ", no pod is replaced, and Services keep sending connections to its pods"
+    commands = ["kfctl apply -f FILE    # with vip, or with loadBalancer: external and its endpoint"]
+    commands += ["kfctl token create --role control-plane    # until there are three"] if len(planes) == 1 else []
+    yield Problem(Reason.ENDPOINT_ON_ONE_HOST, what, why, "\n".join(commands), severity="warning")
+
+
+def on_one_host(cluster: Cluster, planes: Mapping[str, str]) -> str:
+    """Say that the API endpoint is the address of one of the control-plane hosts (address → name), or return ""."""
+    name = planes.get(cluster.endpoint.rpartition(":")[0].strip("[]"))
+    return f"the cluster depends on {name}, because its address is the API endpoint" if name else ""
+
+
 def _single_coordinator(overview: Overview) -> Iterator[Problem]:
     """Warn if the control plane tolerates the loss of a host, but the coordinator does not."""
     planes = len(overview.control_planes)
     if overview.cluster is None or overview.store == "etcd" or planes < 3:
         return
-    if overview.cluster.store == "etcd" and any(each.kind in _RETURN_TO_ETCD for each in overview.running):
+    if overview.cluster.may_replicate and any(each.kind in _RETURN_TO_ETCD for each in overview.running):
         return  # the operation that left etcd returns to it
     backup = overview.backup
     if backup is None:
@@ -251,10 +285,10 @@ def _single_coordinator(overview: Overview) -> Iterator[Problem]:
         f"certificate renewal, etcd snapshots and etcd repairs stop; {loss}"
     )
     replicate = "kfctl coordinator store etcd    # runs a coordinator on every control-plane host"
-    if overview.cluster.store == "etcd":
-        replicate = (
-            "kfctl coordinator store etcd    # automatic once all control-plane hosts are healthy on one version"
-        )
+    if overview.address not in [host.address for host in overview.control_planes]:
+        replicate = "move the coordinator to a control-plane host, with `kfctl backup` and `kfctl coordinator restore`"
+    elif overview.cluster.may_replicate:
+        replicate = f"the others start by themselves, after waiting for {overview.store_wait or 'the next check'}"
     yield Problem(
         Reason.SINGLE_COORDINATOR,
         f"{planes} control-plane hosts depend on one coordinator at {overview.address}, and {age}",

@@ -30,6 +30,10 @@ REQUESTS: dict[str, dict[str, str]] = {
 PROXY = "kube-proxy"
 """Runs on every node. For kube-proxy, the run mode static-pod means a pod of the cluster's DaemonSet."""
 PROXY_PORTS = (10256, 10249)
+ZONE = "topology.kubernetes.io/zone"
+"""The label of a node that names its rack."""
+COORDINATORS_KEY = "kubefort.io/control-plane-addresses"
+"""The annotation of the ConfigMap cluster-info through which `kfctl join` finds the other coordinators."""
 COORDINATOR_ADDRESS = "kubefort.io/coordinator"
 """The annotation of a Node whose agent has not learned the coordinator's new address."""
 

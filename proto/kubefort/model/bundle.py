@@ -119,9 +119,7 @@ def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
     try:
         file = SignedFile.read(path, MAX_MANIFEST_BYTES)
     except PermissionError as error:
-        raise InvalidInput(
-            f"cannot read {path}: permission denied", "run kfctl as root on the coordinator's host (sudo kfctl ...)"
-        ) from error
+        raise InvalidInput(f"cannot read {path}: permission denied", "run kfctl as root (sudo kfctl ...)") from error
     except OSError as error:
         name = SIGNATURE if str(error.filename).endswith(SIGNATURE) else MANIFEST
         raise InvalidInput(

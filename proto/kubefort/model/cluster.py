@@ -20,6 +20,7 @@ RunMode = Literal["static-pod", "systemd", "docker"]
 KeyAlgorithm = Literal["ECDSA-P256", "ECDSA-P384", "RSA-2048", "RSA-3072", "RSA-4096"]
 LoadBalancer = Literal["none", "haproxy", "nginx", "local", "external"]
 StoreKind = Literal["sqlite", "etcd"]
+StoreSetting = Literal["auto", "sqlite", "etcd"]
 CAName = Literal["kubernetes", "etcd", "front-proxy"]
 PathType = Literal["", "DirectoryOrCreate", "Directory", "FileOrCreate", "File", "Socket", "CharDevice", "BlockDevice"]
 FlagValue = str | tuple[str, ...] | None
@@ -385,8 +386,10 @@ class Cluster(Document, frozen=True):
 
     Example: ["https://10.0.0.21:2379", "https://10.0.0.22:2379", "https://10.0.0.23:2379"]
     """
-    store: Annotated[StoreKind, Setting("operation", on_hosts=False, public=True)] = "sqlite"
-    """Store for the coordinator state. `etcd` runs [three coordinators](../tasks/three-coordinators.md)."""
+    store: Annotated[StoreSetting, Setting("operation", on_hosts=False, public=True, adopt=True)] = "auto"
+    """Store for the coordinator state. `etcd` runs [a coordinator on every control-plane
+    host](../tasks/three-coordinators.md), and `sqlite` runs one. `auto` switches to `etcd` once there are three
+    control-plane hosts, unless etcd is external."""
     files: Annotated[tuple[HostFile, ...], Setting("rollout")] = ()
     """[Files](../tasks/files.md) to write on the hosts and mount into components.
 
@@ -457,6 +460,9 @@ class Cluster(Document, frozen=True):
     pods on each."""
     fencing: Annotated[Fencing, Setting("operation", on_hosts=False, public=True, adopt=True)] = Fencing()
     """Unattended fencing of hosts that have a [BMC](../tasks/power.md)."""
+    dead_host_seconds: Annotated[int, Setting("at-once", on_hosts=False, public=True, adopt=True)] = 3
+    """How long a host's kernel must leave other hosts unanswered before Services [stop using its
+    pods](../concepts/host-failure.md#services), from 3 to 60. With 0, only Kubernetes does that, after about 50."""
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:
@@ -469,6 +475,11 @@ class Cluster(Document, frozen=True):
         if self.pod_network != "manifest" or not self.pod_network_manifests:
             return self.addons
         return (Addon(POD_NETWORK, self.pod_network_manifests, wait=False), *self.addons)
+
+    @property
+    def may_replicate(self) -> bool:
+        """Return whether every control-plane host runs a coordinator once there are three."""
+        return self.store == "etcd" or (self.store == "auto" and not self.external_etcd)
 
     @property
     def announces_pods(self) -> bool:

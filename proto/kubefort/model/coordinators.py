@@ -2,9 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort.model.document import Document, decode
+
+MIN_CONTROL_PLANES = 3
+ELECTION_S = 15.0
+"""Seconds within which another coordinator replaces a leader that has failed."""
+
+
+def notice(hosts: Sequence[str]) -> str:
+    """Say what the control-plane hosts with these names get when each runs a coordinator."""
+    return (
+        f"{', '.join(hosts)} will each run a coordinator. Root there is then an admin of Kubefort, and can read its CA "
+        "key, the key of all etcd snapshots, the S3 credentials, and the passwords of BMCs and add-ons"
+    )
 
 
 class Coordinators(Document, frozen=True):

@@ -15,7 +15,7 @@ from kubefort.model.cluster import (
     HostKubelet,
     LoadBalancer,
     RunMode,
-    StoreKind,
+    StoreSetting,
     Taint,
     VirtualIP,
 )
@@ -42,7 +42,8 @@ class GateSettings(Document, frozen=True):
         ignored: The checks to skip.
         windows: Maintenance windows in which a batch may start, such as "Sat,Sun 22:00-04:00", in the coordinator
             host's local time. If empty, any time.
-        command: An optional command with arguments that must exit with 0 on the coordinator host.
+        command: An optional command with arguments that must exit with 0 on the leader's host.
+        script: The content of the command's first word, if that is a script. Any leader runs this copy instead.
     """
 
     settle_s: float = rollout_defaults.MIN_HEALTHY_S
@@ -51,6 +52,7 @@ class GateSettings(Document, frozen=True):
     ignored: tuple[GateName, ...] = ()
     windows: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
+    script: str = ""
 
 
 R = TypeVar("R", bound="RolloutOptions")
@@ -226,9 +228,9 @@ class RelocateArguments(Document, frozen=True):
 
 
 class StoreArguments(Document, frozen=True):
-    """Migrate the coordinator state to another store."""
+    """Change the setting `store`. Unless it is "auto", migrate the coordinator state now."""
 
-    to: StoreKind
+    to: StoreSetting
 
 
 class ConfirmRestoreArguments(Document, frozen=True):

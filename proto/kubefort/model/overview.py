@@ -211,6 +211,7 @@ class Overview(Document, frozen=True):
         previous_version: The version that `kfctl upgrade rollback` would restore.
         upgrading_to: The target of an upgrade that has started and not finished, otherwise "".
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
+        store_wait: What the switch to the etcd store is waiting for, or "".
         address: The address of the coordinator that responded.
         fleet_cas: The fleet CA, followed by its successor during a rotation.
         health: The result of a health check, if the caller requested one.
@@ -244,6 +245,7 @@ class Overview(Document, frozen=True):
     upgrading_to: str = ""
     moved: bool = False
     data_problem: str = ""
+    store_wait: str = ""
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

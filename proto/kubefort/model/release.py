@@ -15,7 +15,7 @@ from kubefort.system.signatures import SignedFile
 
 SUMS = "SHA256SUMS"
 MAX_SUMS_BYTES = 64 << 10
-HINT = f"specify a directory on the coordinator host that contains the packages of one release and their {SUMS}"
+HINT = f"specify a directory that contains the packages of one release and their {SUMS}"
 SIGN_HINT = (
     "get the signed packages, or sign them with `kfctl package sign DIR --key FILE`; then pass them with --packages"
 )

@@ -10,3 +10,5 @@ ON_DRAIN_TIMEOUT: Final = "stop"
 TOKEN_REFRESH_S = 3900.0
 REBOOT_TIMEOUT_S = 1200.0
 SELF_UPGRADE_ROLLBACK_S = 120
+MAX_GATE_SCRIPT = 64 << 10
+"""The most characters of a script that is stored with its operation."""

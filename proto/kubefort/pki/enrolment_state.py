@@ -11,7 +11,7 @@ from kubefort.system import files, paths
 
 def readmission_hint(host: str) -> str:
     """Return the hint for a host whose client certificate has expired or was revoked."""
-    return f"run `kfctl node readmit {host}` on the coordinator host, then run the command that it prints on this host"
+    return f"run `kfctl node readmit {host}` on a control-plane host, then run the command that it prints on this host"
 
 
 def unless_clock_is_wrong(hint: str) -> str:

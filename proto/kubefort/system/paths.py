@@ -19,6 +19,7 @@ CONTAINERD_RECORDS = "io.containerd.metadata.v1.bolt/meta.db"
 
 IDENTITY = STATE / "identity"
 COORDINATOR = STATE / "coordinator"
+BACKUP_RECEIPT = COORDINATOR / "last-backup.json"
 DATABASE = COORDINATOR / "kubefort.db"
 """The state of a single coordinator. A replicated coordinator has REPLICA instead."""
 BEFORE_MIGRATION = COORDINATOR / "kubefort.db.before-migration"

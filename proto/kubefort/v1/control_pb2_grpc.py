@@ -155,6 +155,16 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.StoreFileRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.StoreFileResponse.FromString,
                 _registered_method=True)
+        self.UploadFile = channel.unary_unary(
+                '/kubefort.v1.ControlService/UploadFile',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.UploadFileRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.UploadFileResponse.FromString,
+                _registered_method=True)
+        self.RecordBackup = channel.unary_unary(
+                '/kubefort.v1.ControlService/RecordBackup',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.RecordBackupRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.RecordBackupResponse.FromString,
+                _registered_method=True)
         self.AddBundle = channel.unary_unary(
                 '/kubefort.v1.ControlService/AddBundle',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.AddBundleRequest.SerializeToString,
@@ -335,8 +345,22 @@ class ControlServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UploadFile(self, request, context):
+        """Store a part of a file on the leader's host, for a request that names a path there.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecordBackup(self, request, context):
+        """Record a backup that was saved on a host whose coordinator does not lead.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AddBundle(self, request, context):
-        """Register a bundle directory on the coordinator's host.
+        """Register a bundle directory on the leader's host. Returns when the other coordinators have copied it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -470,6 +494,16 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.StoreFile,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.StoreFileRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.StoreFileResponse.SerializeToString,
+            ),
+            'UploadFile': grpc.unary_unary_rpc_method_handler(
+                    servicer.UploadFile,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.UploadFileRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.UploadFileResponse.SerializeToString,
+            ),
+            'RecordBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordBackup,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.RecordBackupRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.RecordBackupResponse.SerializeToString,
             ),
             'AddBundle': grpc.unary_unary_rpc_method_handler(
                     servicer.AddBundle,
@@ -1131,6 +1165,60 @@ class ControlService:
             '/kubefort.v1.ControlService/StoreFile',
             kubefort_dot_v1_dot_control__pb2.StoreFileRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.StoreFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UploadFile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/UploadFile',
+            kubefort_dot_v1_dot_control__pb2.UploadFileRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.UploadFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/RecordBackup',
+            kubefort_dot_v1_dot_control__pb2.RecordBackupRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.RecordBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -77,8 +77,12 @@ class ControlServiceStub:
     """Return the running cluster as a cluster.yaml, with references in place of secrets."""
     StoreFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
+    UploadFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.UploadFileRequest, _control_pb2.UploadFileResponse]
+    """Store a part of a file on the leader's host, for a request that names a path there."""
+    RecordBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]
+    """Record a backup that was saved on a host whose coordinator does not lead."""
     AddBundle: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddBundleRequest, _control_pb2.AddBundleResponse]
-    """Register a bundle directory on the coordinator's host."""
+    """Register a bundle directory on the leader's host. Returns when the other coordinators have copied it."""
     ListBundles: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListBundlesRequest, _control_pb2.ListBundlesResponse]
 
 @_typing.type_check_only
@@ -130,8 +134,12 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Return the running cluster as a cluster.yaml, with references in place of secrets."""
     StoreFile: _aio.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]  # type: ignore[assignment]
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
+    UploadFile: _aio.UnaryUnaryMultiCallable[_control_pb2.UploadFileRequest, _control_pb2.UploadFileResponse]  # type: ignore[assignment]
+    """Store a part of a file on the leader's host, for a request that names a path there."""
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]  # type: ignore[assignment]
+    """Record a backup that was saved on a host whose coordinator does not lead."""
     AddBundle: _aio.UnaryUnaryMultiCallable[_control_pb2.AddBundleRequest, _control_pb2.AddBundleResponse]  # type: ignore[assignment]
-    """Register a bundle directory on the coordinator's host."""
+    """Register a bundle directory on the leader's host. Returns when the other coordinators have copied it."""
     ListBundles: _aio.UnaryUnaryMultiCallable[_control_pb2.ListBundlesRequest, _control_pb2.ListBundlesResponse]  # type: ignore[assignment]
 
 class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -326,12 +334,28 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
 
     @_abc_1.abstractmethod
+    def UploadFile(
+        self,
+        request: _control_pb2.UploadFileRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.UploadFileResponse, _abc.Awaitable[_control_pb2.UploadFileResponse]]:
+        """Store a part of a file on the leader's host, for a request that names a path there."""
+
+    @_abc_1.abstractmethod
+    def RecordBackup(
+        self,
+        request: _control_pb2.RecordBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RecordBackupResponse, _abc.Awaitable[_control_pb2.RecordBackupResponse]]:
+        """Record a backup that was saved on a host whose coordinator does not lead."""
+
+    @_abc_1.abstractmethod
     def AddBundle(
         self,
         request: _control_pb2.AddBundleRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.AddBundleResponse, _abc.Awaitable[_control_pb2.AddBundleResponse]]:
-        """Register a bundle directory on the coordinator's host."""
+        """Register a bundle directory on the leader's host. Returns when the other coordinators have copied it."""
 
     @_abc_1.abstractmethod
     def ListBundles(

@@ -623,10 +623,13 @@ class ProbeHost(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     CONTROLS_FIELD_NUMBER: _builtins.int
+    KERNEL_S_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Identifies the answer."""
     address: _builtins.str
     """The host's IP address."""
+    kernel_s: _builtins.float
+    """If not 0, probe for this many seconds, and count any answer of the host's kernel as a sign of life."""
     @_builtins.property
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The kubelet's port, and then other HTTP ports."""
@@ -642,10 +645,11 @@ class ProbeHost(_message.Message):
         address: _builtins.str = ...,
         ports: _abc.Iterable[_builtins.int] | None = ...,
         controls: _abc.Iterable[_builtins.str] | None = ...,
+        kernel_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "controls", b"controls", "id", b"id", "ports", b"ports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "controls", b"controls", "id", b"id", "kernel_s", b"kernel_s", "ports", b"ports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1009,16 +1013,22 @@ class GetTrustResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRUST_FIELD_NUMBER: _builtins.int
+    COORDINATORS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def trust(self) -> Global___Trust: ...
+    @_builtins.property
+    def coordinators(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of each host that runs a coordinator, or will. Empty if there is only one."""
+
     def __init__(
         self,
         *,
         trust: Global___Trust | None = ...,
+        coordinators: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["trust", b"trust"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["trust", b"trust"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coordinators", b"coordinators", "trust", b"trust"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

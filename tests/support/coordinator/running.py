@@ -66,7 +66,8 @@ class Running:
 
 
 def arguments(hosts: tuple[HostEntry, ...] = ENTRIES, **cluster: Any) -> BootstrapArguments:
-    settings = {"kubernetes_version": "v1.36.2", **cluster}
+    """Return a request for one coordinator unless `cluster` says otherwise, because a World cannot run several."""
+    settings = {"kubernetes_version": "v1.36.2", "store": "sqlite", **cluster}
     return BootstrapArguments(cluster=Cluster(**settings), first="cp-1", hosts=hosts)
 
 

@@ -111,6 +111,8 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         logs: The batches of log lines for each host, the same for every component.
     """
 
+    join_address = "10.0.0.1"
+
     overview: Overview = field(default_factory=lambda: Overview(version="9.9.9", time=1000.0))
     health: ClusterHealth | None = field(default_factory=ClusterHealth)
     etcd: EtcdStatus = field(default_factory=EtcdStatus)
@@ -197,7 +199,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         return control_pb2.CreateTokenResponse(
             token=token,
             join_command=f"kfctl join 10.0.0.1 --token {token}",
-            address="10.0.0.1",
+            address=self.join_address,
             ca_cert_hash=f"sha256:{'0' * 64}",
             expires=time.time() + request.lifetime_s,
         )
@@ -211,6 +213,14 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def DeleteToken(self, request: Any, context: Any) -> control_pb2.DeleteTokenResponse:
         await self._note("DeleteToken", request, context)
         return control_pb2.DeleteTokenResponse()
+
+    async def UploadFile(self, request: Any, context: Any) -> control_pb2.UploadFileResponse:
+        await self._note("UploadFile", request, context)
+        return control_pb2.UploadFileResponse(directory=f"/uploads/{request.upload}")
+
+    async def RecordBackup(self, request: Any, context: Any) -> control_pb2.RecordBackupResponse:
+        await self._note("RecordBackup", request, context)
+        return control_pb2.RecordBackupResponse()
 
     async def AddBundle(self, request: Any, context: Any) -> control_pb2.AddBundleResponse:
         await self._note("AddBundle", request, context)

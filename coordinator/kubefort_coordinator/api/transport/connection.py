@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import secrets
 import socket
+import struct
 from collections.abc import Callable
 
 from kubefort_coordinator.api.transport.limits import BURST_S, KIB, READ_COST, Quota
@@ -15,13 +16,16 @@ _TCP_NOTSENT_LOWAT = 25
 """From linux/tcp.h. The package's Python was built without this constant."""
 _INBOUND, _OUTBOUND = 32 * KIB, 256 * KIB
 """Bytes per read."""
+_LAST_RECEIVED = struct.Struct("52x2I")
+"""tcpi_last_data_recv and tcpi_last_ack_recv of struct tcp_info, in milliseconds (linux/tcp.h)."""
+_KEEPALIVE_S = 10
 _TCP_OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     # Otherwise the kernel queues megabytes of a download, which delay the host's specs.
     (socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 128 * KIB),
     # The kernel notices a dead host or a broken network after 15 seconds, at no cost to this process.
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 15_000),
 )
@@ -70,6 +74,7 @@ class Connection:
         self._pause: asyncio.TimerHandle | None = None
         self._deadline: asyncio.TimerHandle | None = None
         self._heard: Callable[[], None] | None = None
+        self._keepalive_s = _KEEPALIVE_S
 
     @property
     def authenticated(self) -> bool:
@@ -104,6 +109,20 @@ class Connection:
             self._deadline.cancel()
         if not self.closed:
             self._deadline = self._loop.call_at(self._last_read + silence_s, self._check_silence, silence_s)
+
+    def keep_alive(self, interval_s: int) -> None:
+        """Have the kernel ask the client's kernel for an acknowledgement after `interval_s` seconds of silence."""
+        with contextlib.suppress(OSError):
+            self._client.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, interval_s)
+            self._keepalive_s = interval_s
+
+    def kernel_overdue_s(self) -> float:
+        """Return for how long an acknowledgement has been due; negative until then. No stalled process delays one."""
+        try:
+            info = self._client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
+        except OSError:  # it has just been closed
+            return 0.0
+        return float(min(_LAST_RECEIVED.unpack(info))) / 1000 - self._keepalive_s
 
     def _check_silence(self, silence_s: float) -> None:
         with contextlib.suppress(OSError):  # unread bytes mean that the coordinator is slow, not the client

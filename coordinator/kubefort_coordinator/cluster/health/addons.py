@@ -21,7 +21,6 @@ from kubefort_coordinator.clients.kubernetes import workloads
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
 from kubefort_coordinator.clients.kubernetes.node_labels import is_role_taint
 from kubefort_coordinator.cluster.addons import content
-from kubefort_coordinator.cluster.health.host_health import pod_ready
 from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord
@@ -173,7 +172,11 @@ def _argument(name: str) -> str:
 def pod_fault(pod: Object) -> PodFault | None:
     """Explain why a pod is not ready; None if it is ready, has finished or is being deleted."""
     name, status = pod["metadata"].get("name", ""), pod.get("status") or {}
-    if pod_ready(pod) or pod["metadata"].get("deletionTimestamp") or status.get("phase") in ("Succeeded", "Failed"):
+    if (
+        workloads.pod_ready(pod)
+        or pod["metadata"].get("deletionTimestamp")
+        or status.get("phase") in ("Succeeded", "Failed")
+    ):
         return None
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":

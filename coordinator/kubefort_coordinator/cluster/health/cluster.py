@@ -48,7 +48,7 @@ async def check_api(coordinator: Coordinator) -> ApiResult:
     known = {host.name for host in coordinator.records.hosts()}
 
     async def read() -> ApiResult:
-        api, pod_network = await _ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
+        api, pod_network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
         states, nodes, policies, _ = await asyncio.gather(
             asyncio.gather(*(addons.check(api, addon) for addon in addons.installed(coordinator, essential=False))),
             addons.check_nodes(api, members, known, external=pod_network == "external"),
@@ -75,7 +75,7 @@ async def check_api(coordinator: Coordinator) -> ApiResult:
         return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
 
 
-async def _ready_client(coordinator: Coordinator) -> KubernetesClient:
+async def ready_client(coordinator: Coordinator) -> KubernetesClient:
     """Return a client that begins with the first API server to say that it is ready, and not with a dead one."""
     names = [host.name for host in coordinator.hosts.control_planes()]
     names.sort(key=lambda name: not coordinator.sessions.session(name).connections)

@@ -8,16 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.operation import GateName
+from kubefort.model.operation import GateName, GateSettings
+from kubefort.system import files
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
 
+from kubefort_coordinator.artifacts.uploads import UPLOADS
 from kubefort_coordinator.clients.kubernetes import metrics, workloads
 from kubefort_coordinator.clients.kubernetes.client import readiness
 from kubefort_coordinator.clients.kubernetes.metrics import Requests
@@ -118,14 +123,30 @@ CONDITIONS: Mapping[GateName, Callable[[Coordinator, HealthBaseline], Awaitable[
 }
 
 
-async def command(argv: Sequence[str], hosts: Sequence[str]) -> str:
+async def command(coordinator: Coordinator, gate: GateSettings, hosts: Sequence[str]) -> str:
     """Check that the operator's command exits with 0. KUBEFORT_HOSTS lists the next hosts, separated by commas."""
     environment = {"KUBECONFIG": str(KUBERNETES / "admin.conf"), "KUBEFORT_HOSTS": ",".join(hosts)}
     try:
-        await run(*argv, timeout=COMMAND_TIMEOUT_S, env=environment)
+        files.make_directory(coordinator.directory / UPLOADS, 0o700)
+        with tempfile.TemporaryDirectory(dir=coordinator.directory / UPLOADS) as directory:
+            executable = gate.command[0]
+            if gate.script and not _has_content(executable, gate.script):
+                files.write(Path(executable := f"{directory}/gate"), gate.script, 0o700)
+            await run(executable, *gate.command[1:], timeout=COMMAND_TIMEOUT_S, env=environment)
     except CommandFailed as error:
         return f"the health gate command to succeed ({' '.join(error.message.split())[:300]})"
     return ""
+
+
+def _has_content(path: str, text: str) -> bool:
+    """Return whether the script itself is on this host, where it finds the files that lie next to it."""
+    with contextlib.suppress(OSError):
+        return (
+            os.path.isfile(path)
+            and os.path.getsize(path) == len(text.encode())
+            and Path(path).read_bytes() == text.encode()
+        )
+    return False
 
 
 async def requests(coordinator: Coordinator) -> dict[str, Requests]:

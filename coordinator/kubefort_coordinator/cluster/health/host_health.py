@@ -6,7 +6,6 @@ from kubefort.errors import Unavailable
 from kubefort.kubeadm.certificates import CA_FILES, CA_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.document import Object
 from kubefort.pki.ca import issued_before, key_id
 
 from kubefort_coordinator.clients.kubernetes.client import readiness
@@ -182,11 +181,6 @@ async def keys_applied(coordinator: Coordinator, host: str) -> str:
     """Check that the host is healthy and that all its components use the current keys and certificates."""
     version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(host))
     return await node(coordinator, host, version) or certificates(coordinator, host)
-
-
-def pod_ready(pod: Object) -> bool:
-    conditions = (pod.get("status") or {}).get("conditions") or []
-    return any(each.get("type") == "Ready" and each.get("status") == "True" for each in conditions)
 
 
 async def stable(coordinator: Coordinator, name: str, version: str) -> str:

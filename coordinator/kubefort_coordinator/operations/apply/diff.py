@@ -24,7 +24,6 @@ from kubefort.model.cluster import (
     HostEntry,
     HostKubelet,
     RunMode,
-    StoreKind,
     Taint,
 )
 from kubefort.model.document import Document
@@ -75,10 +74,8 @@ class Changes:
             self.note(path, msgspec.to_builtins(old), msgspec.to_builtins(new))
 
 
-def changes(
-    cluster: Cluster, store: StoreKind, members: Sequence[HostRecord], file: ClusterFile, named: Named
-) -> Changes:
-    """Return what `file` changes. `store` is the store in use, and `named` holds the settings that the file sets.
+def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, named: Named) -> Changes:
+    """Return what `file` changes. `named` holds the settings that the file sets.
 
     Raises InvalidInput that lists every setting that cannot be changed.
     """
@@ -101,7 +98,7 @@ def changes(
     if needs_sessions:
         _service_pool(found, cluster, file, named)
     _endpoint(found, cluster, members, file, named)
-    if "store" in named and found.note("store", store, file.store):
+    if "store" in named and found.note("store", cluster.store, file.store):
         found.operations.append(("store", StoreArguments(file.store)))
     return found
 

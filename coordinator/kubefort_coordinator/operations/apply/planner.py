@@ -65,9 +65,9 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
     named = loader.explicit_settings(arguments.content, arguments.name)
     effective, hosts = in_effect(cluster, coordinator.hosts.members())
-    found = changes(effective, coordinator.store_kind, hosts, file, named)
+    found = changes(effective, hosts, file, named)
     if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
-        found = changes(cluster, coordinator.store_kind, coordinator.hosts.members(), file, named)
+        found = changes(cluster, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
     wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
     lines, step = addons.changes(coordinator, wanted)

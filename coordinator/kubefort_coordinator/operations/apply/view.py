@@ -70,7 +70,7 @@ def in_effect(cluster: Cluster, members: list[HostRecord]) -> tuple[Cluster, lis
 
 def _with_references(coordinator: Coordinator) -> tuple[Object, dict[str, str]]:
     """Return the cluster.yaml, and reference → secret."""
-    cluster = replace(coordinator.records.require_bootstrapped_cluster().cluster, store=coordinator.store_kind)
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
     data, secrets = _described(*in_effect(cluster, coordinator.hosts.members())), dict[str, str]()
     # Every coordinator and every backup has the first version of this key, also after a rotation.
     key = hmac.digest(coordinator.pki.secret("pki/sa.key"), b"references in cluster.yaml", "sha256")

@@ -3,42 +3,42 @@
 from __future__ import annotations
 
 from kubefort.errors import Refused
-from kubefort.model.cluster import StoreKind
+from kubefort.model.cluster import StoreSetting
+from kubefort.model.coordinators import MIN_CONTROL_PLANES
 from kubefort.model.operation import StoreArguments
 
 from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
-from kubefort_coordinator.operations.ha.store_phases import LeaveEtcd, MigrateStore, ReturnToEtcd, StartCoordinators
+from kubefort_coordinator.operations.ha.store_phases import (
+    ChooseStoreAutomatically,
+    LeaveEtcd,
+    MigrateStore,
+    ReturnToEtcd,
+    StartCoordinators,
+)
 
 
-def phases(to: StoreKind) -> tuple[Phase, ...]:
+def phases(to: StoreSetting) -> tuple[Phase, ...]:
+    if to == "auto":
+        return (ChooseStoreAutomatically(),)
     return (*((StartCoordinators(),) if to == "etcd" else ()), MigrateStore(to=to))
 
 
 def alone(coordinator: Coordinator, *work: Phase) -> tuple[Phase, ...]:
     """Return `work`, which needs a single coordinator, between the phases that leave etcd and return to it.
 
-    The kind must list LeaveEtcd in `rechecks`, because the scheduler returns to etcd after the operation has stopped.
+    The kind must list LeaveEtcd in `rechecks`, because a controller returns to etcd after the operation has stopped.
     """
     return (LeaveEtcd(), *work, ReturnToEtcd()) if replication.wanted(coordinator) else work
 
 
 def require_three_control_planes(control_planes: int) -> None:
-    if control_planes < replication.MIN_CONTROL_PLANES:
+    if control_planes < MIN_CONTROL_PLANES:
         raise Refused(
             f"the etcd store needs at least 3 control-plane hosts to tolerate a failure (found {control_planes})",
             "join more control-plane hosts, then run `kfctl coordinator store etcd`",
-        )
-
-
-def require_sqlite_store(coordinator: Coordinator, why: str) -> None:
-    """Raise Refused if the coordinator state is stored in etcd. `why` is the reason to give in the error."""
-    if coordinator.store_kind == "etcd":
-        raise Refused(
-            f"cannot continue while the coordinator state is stored in etcd: {why}",
-            "run `kfctl coordinator store sqlite` first, and `kfctl coordinator store etcd` afterwards",
         )
 
 
@@ -63,7 +63,9 @@ def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="store",
     arguments=StoreArguments,
-    title=lambda arguments: f"Move the coordinator state to {arguments.to}",
+    title=lambda arguments: (
+        "Choose the store automatically" if arguments.to == "auto" else f"Move the coordinator state to {arguments.to}"
+    ),
     hosts=lambda arguments: (),
     phases=lambda arguments, _: phases(arguments.to),
     check=check,

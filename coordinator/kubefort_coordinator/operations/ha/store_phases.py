@@ -33,9 +33,7 @@ class StartCoordinators(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
-            epoch = int(coordinator.clock() * 1000)
-            ensure_keys(coordinator, epoch)
-            coordinator.publisher.update_cluster(store_epoch=epoch)
+            begin_epoch(coordinator)
         waits = [host_health.healthy(coordinator, host.name) for host in coordinator.hosts.control_planes()]
         return wait_for_all(waits if any(waits) else [await health_gates.etcd(coordinator, HealthBaseline())])
 
@@ -68,6 +66,45 @@ class MigrateStore(Phase):
             cluster=msgspec.structs.replace(record.cluster, store=self.to), store_epoch=epoch
         )
         return DONE
+
+
+@dataclass(frozen=True)
+class ChooseStoreAutomatically(Phase):
+    """Record the setting. controllers/replicas.py follows it."""
+
+    name: ClassVar[str] = "choose-store-automatically"
+
+    @property
+    def title(self) -> str:
+        return "Let the number of control-plane hosts decide the store"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, store="auto"))
+        return DONE
+
+
+@dataclass(frozen=True)
+class MoveCoordinator(Phase):
+    """Before `host` is removed: let another coordinator lead and, if only that one remains, continue with SQLite."""
+
+    name: ClassVar[str] = "move-coordinator"
+
+    @property
+    def title(self) -> str:
+        return f"Hand over the coordinator of {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        others = [each for each in coordinator.hosts.control_planes("node") if each.name != self.host]
+        leads = all(each.address != coordinator.records.settings().address for each in others)
+        if coordinator.store_kind == "etcd" and leads and others:
+            waits = [host_health.healthy(coordinator, each.name) for each in others]
+            if not all(waits):
+                coordinator.resigns.set()
+                return Wait("another coordinator to lead")
+            if len(others) == 1:  # otherwise the only copy of the state would stay on the host that is removed
+                return Wait(waits[0], 1.0)
+        return await LeaveEtcd().run(coordinator) if len(others) <= 1 else DONE
 
 
 @dataclass(frozen=True)
@@ -105,7 +142,7 @@ class DeleteOldState(Phase):
 
 @dataclass(frozen=True)
 class ReturnToEtcd(Phase):
-    """Undo LeaveEtcd. If a control-plane host is missing, leave that to the scheduler (see cluster.replication)."""
+    """Undo LeaveEtcd. If a control-plane host is missing, leave that to controllers/replicas.py."""
 
     name: ClassVar[str] = "return-to-etcd"
     deadline: ClassVar[float] = StartCoordinators.deadline
@@ -122,6 +159,14 @@ class ReturnToEtcd(Phase):
                 return outcome
             return Done(f"one coordinator for now: the others start automatically, after waiting for {why}")
         return await MigrateStore(to="etcd").run(coordinator)
+
+
+def begin_epoch(coordinator: Coordinator) -> int:
+    """Have every control-plane host copy the bundles and start a coordinator, for a new log in etcd."""
+    epoch = int(coordinator.clock() * 1000)
+    ensure_keys(coordinator, epoch)
+    coordinator.publisher.update_cluster(store_epoch=epoch)
+    return epoch
 
 
 def ensure_keys(coordinator: Coordinator, epoch: int) -> None:

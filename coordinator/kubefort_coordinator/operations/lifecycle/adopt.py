@@ -229,4 +229,5 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     check=check,
     begin=begin,
+    warnings=bootstrap.warnings,
 )

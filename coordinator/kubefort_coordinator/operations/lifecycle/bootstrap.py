@@ -14,7 +14,7 @@ from kubefort.model.removed_flags import unknown
 from kubefort.model.spec import VipKey
 
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
-from kubefort_coordinator.cluster import stored_files
+from kubefort_coordinator.cluster import replication, stored_files
 from kubefort_coordinator.cluster.addons import charts
 from kubefort_coordinator.cluster.services.decision import require_no_host_address
 from kubefort_coordinator.context import Coordinator
@@ -121,6 +121,13 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, n
     coordinator.bundles.require_binaries(version, [name for name, some in modes.items() if "systemd" in some])
 
 
+def warnings(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    known = {arguments.first: coordinator.records.settings().address}
+    planes = (each for each in entries(arguments) if each.role == CONTROL_PLANE)
+    by_address = {each.address or known.get(each.name, each.name): each.name for each in planes}
+    return (*replication.warnings(arguments.cluster, by_address),)
+
+
 def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     stored_files.require(coordinator, arguments.cluster)
     stored_files.require_of_bmcs(coordinator, (each.bmc for each in arguments.hosts))
@@ -166,4 +173,5 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     check=check,
     begin=begin,
+    warnings=warnings,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import JoinArguments
 
+from kubefort_coordinator.cluster import replication
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
@@ -47,6 +48,13 @@ def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
         coordinator.records.require_bootstrapped_cluster()
 
 
+def warnings(arguments: JoinArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    record, planes = coordinator.records.cluster(), coordinator.hosts.control_planes("enrolled")
+    if record is None or arguments.host not in [each.name for each in planes]:
+        return ()
+    return (*replication.warnings(record.cluster, {each.address: each.name for each in planes}),)
+
+
 def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether a worker has had its time. It decides itself how long its join takes, and when that resumes."""
     age_s = abs(coordinator.clock() - running.state.created)  # the clock may have been set back
@@ -60,5 +68,6 @@ OPERATION_TYPE = OperationType(
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,
+    warnings=warnings,
     preemptible=preemptible,
 )

@@ -30,7 +30,7 @@ from kubefort_coordinator.desired.load_balancers import balanced
 from kubefort_coordinator.desired.render import reaches
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.operations.ha.store import require_sqlite_store
+from kubefort_coordinator.operations.ha.store_phases import MoveCoordinator
 from kubefort_coordinator.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.phases.objects import ApplyObjects
 from kubefort_coordinator.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
@@ -250,8 +250,11 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
     gone = force or bool(arguments.successor)
     record = coordinator.records.cluster()
     withdraws = record is not None and record.announces_vip and not gone
+    planes = [each.name for each in coordinator.hosts.control_planes("enrolled")]
+    has_coordinator = record is not None and record.store_epoch and host in planes
     return (
         *((DrainHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
+        *((MoveCoordinator(host),) if has_coordinator else ()),
         *((HandOverVirtualIP(host),) if withdraws else ()),
         *((DrainApiServer(host),) if balanced(record) and not gone else ()),
         RemoveEtcdMember(host, force),
@@ -278,8 +281,6 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
             f"cannot reset {host.name}: it is still managed by kubeadm, and would be removed from that cluster",
             "to abandon the adoption, run `systemctl disable --now kubefort-agent kubefort-coordinator` on each host",
         )
-    if coordinator.hosts.control_planes() == [host]:
-        require_sqlite_store(coordinator, f"{host.name} runs the last coordinator")
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:

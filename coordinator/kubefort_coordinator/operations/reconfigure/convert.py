@@ -18,6 +18,7 @@ from kubefort.model.removed_flags import in_version
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch
+from kubefort_coordinator.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.cluster import runtimes
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
@@ -235,7 +236,7 @@ class ConvertProxy(Convert):
         pods = await kubernetes.list("Pod", "kube-system", **chosen)
         if not wanted:
             return f"the {PROXY} pod on {name} to terminate" if pods else ""
-        return "" if any(map(host_health.pod_ready, pods)) else f"the {PROXY} pod on {name} to be ready"
+        return "" if any(map(pod_ready, pods)) else f"the {PROXY} pod on {name} to be ready"
 
 
 OPERATION_TYPE = OperationType(

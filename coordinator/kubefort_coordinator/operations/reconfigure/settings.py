@@ -20,10 +20,12 @@ from kubefort.model import bgp, host_files
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
+from kubefort.model.versions import parse
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch, workloads_change
+from kubefort_coordinator.clients.kubernetes.objects.coredns import disruption_budget
 from kubefort_coordinator.cluster import bgp_peers, runtimes, stored_files
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
@@ -440,7 +442,11 @@ class RemoveCoreComponents(Phase):
                 ("ConfigMap", "kube-proxy", "kube-system", "v1"),
             ]
         if old.dns != "none" and new.dns == "none":
-            doomed += [("Deployment", "coredns", "kube-system", "apps/v1")]
+            budget = disruption_budget(parse(old.kubernetes_version).minor)
+            doomed += [
+                (budget["kind"], budget["metadata"]["name"], "kube-system", budget["apiVersion"]),
+                ("Deployment", "coredns", "kube-system", "apps/v1"),
+            ]
         refs = (ref for each in coordinator.records.addons() for ref in each.objects)
         taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
         for each in (each for each in doomed if each not in taken):

@@ -23,7 +23,7 @@ def upgrade_path(current: str, target: str, bundles: Collection[str], unfinished
 
     An `unfinished` upgrade is finished first. Raises Refused if a bundle is missing.
     """
-    hint = "add it with `kfctl bundle add DIRECTORY`; as root on the coordinator's host, kfctl downloads it"
+    hint = "add it with `kfctl bundle add DIRECTORY`; as root on a control-plane host, kfctl downloads it"
     if target not in bundles:
         raise Refused(f"there is no bundle of {target}", hint)
     path = [unfinished] if unfinished and sort_key(parse(unfinished)) < sort_key(parse(target)) else []

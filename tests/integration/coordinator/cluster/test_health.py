@@ -301,7 +301,8 @@ async def test_a_join_does_not_succeed_on_checks_that_are_unknown(running: Runni
 
 @pytest.mark.usefixtures("agent")
 async def test_a_real_agent_answers(world: World) -> None:
-    assert await world.coordinator.health_checks.ask("cp-1", None, LONG) == HostHealth()
+    found = await world.coordinator.health_checks.ask("cp-1", None, LONG)
+    assert found == HostHealth(spare_bytes=found.spare_bytes or 0)
 
 
 @pytest.mark.usefixtures("fast")

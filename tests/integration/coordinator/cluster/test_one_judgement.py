@@ -70,11 +70,12 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
         return {(each["reason"], each["severity"]) for each in found if each["reason"] not in (*late, *dated)}
 
     errors = (Reason.OPERATION_FAILED, Reason.VIP_NOT_RESPONDING, Reason.VIP_NOT_HELD)
-    warnings = (Reason.HOST_PAUSED, Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING, Reason.SINGLE_COORDINATOR)
+    advice = (Reason.SINGLE_COORDINATOR, Reason.ENDPOINT_ON_ONE_HOST)
+    warnings = (Reason.HOST_PAUSED, Reason.SNAPSHOT_MISSING, Reason.BACKUP_MISSING, *advice)
     expected = {*((each, "error") for each in errors), *((each, "warning") for each in warnings)}
     assert {*re.findall(r'^kubefort_problem{reason="(\w+)",severity="(\w+)"} 1', scrape, re.MULTILINE)} == expected
     assert reasons(doctor) == reasons(page["view"]["findings"]) == expected
-    assert reasons(status["findings"]) == expected - {(Reason.SINGLE_COORDINATOR, "warning")}
+    assert reasons(status["findings"]) == expected - {(each, "warning") for each in advice}
     assert (status["healthy"], page["verdict"]["kind"]) == (False, "unhealthy")
 
 

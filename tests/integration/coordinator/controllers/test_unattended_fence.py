@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.model.power import Bmc, Fencing
-from kubefort_coordinator.agents import sessions
+from kubefort.system import reachability
 from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.clients.kubernetes.client import MERGE
 from kubefort_coordinator.cluster import witnesses
@@ -25,7 +25,7 @@ async def test_a_frozen_worker_is_fenced(running: Running, tmp_path: Path, monke
     coordinator, worker = running.world.coordinator, running.world.host_named("w-1")
     gone = witnesses.Testimony((witnesses.Statement("cp-2", "gone", "no answer"),))
     monkeypatch.setattr(witnesses, "probe", lambda *_: asyncio.sleep(0, gone))
-    monkeypatch.setattr(sessions, "is_reachable", lambda _: asyncio.sleep(0, False))
+    monkeypatch.setattr(reachability, "is_reachable", lambda _: asyncio.sleep(0, False))
     (tmp_path / "api").mkdir()
     async with api_server(tmp_path / "api", CURRENT, "--disable-admission-plugins=ServiceAccount") as server:
         api = server.client

@@ -27,10 +27,12 @@ from kubefort.model import document, reasons
 from kubefort.model.cluster_shutdown import STEPS, Countdown
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.etcd_operation import RestoreArguments, SnapshotArguments
+from kubefort.model.health import HostHealth
 from kubefort.model.operation import (
     ConfirmRestoreArguments,
     OperationState,
     PowerSettingsArguments,
+    ResetArguments,
     SelfUpgradeArguments,
     StoreArguments,
 )
@@ -40,9 +42,9 @@ from kubefort.model.status import Condition, NodeStatus, Pending
 from kubefort.system import files, paths, shutdown
 from kubefort.system.retry import within
 from kubefort_coordinator.clients.etcd import election, keyspace
-from kubefort_coordinator.cluster import replication, snapshots
+from kubefort_coordinator.cluster import snapshots
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.controllers import scheduler
+from kubefort_coordinator.controllers import replicas, scheduler
 from kubefort_coordinator.daemon import leadership
 from kubefort_coordinator.daemon.leadership import LeaderElection
 from kubefort_coordinator.daemon.lost_quorum import LostQuorum
@@ -214,7 +216,7 @@ async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_mat
     )
     coordinator = await cluster.connected()
     assert (state.status, bool(state.phases[-1].warnings), coordinator.store_kind) == ("succeeded", True, "sqlite")
-    assert await replication.return_due(coordinator) is None
+    await cluster.wait(lambda each: each.store_wait == f"cp-2 to run Kubefort {kubefort.__version__}")
 
     state = await cluster.perform("self-upgrade", SelfUpgradeArguments(kubefort.__version__), restarts=True)
     assert (state.error, cluster.world.coordinator.store_kind) == ("", "etcd")
@@ -398,12 +400,34 @@ async def test_takeover_without_quorum_has_the_last_revocation_and_waits_for_all
     coordinator = await cluster.connected(3)
     assert (coordinator.store_kind, coordinator.records.require_cluster().store_epoch) == ("sqlite", 0)
     assert token not in [each.id for each in coordinator.records.tokens()]
-    assert await replication.return_due(coordinator) is None
-    cluster.world.host_named("cp-3").start()
-    await cluster.connected()
-    assert await replication.return_due(coordinator) == StoreArguments("etcd")
+    await cluster.wait(lambda each: each.store_wait == "the agent on cp-3 to connect")
     assert (await cluster.perform("store", StoreArguments("sqlite"))).error == ""
-    assert await replication.return_due(coordinator) is None
+    await cluster.wait(lambda each: not each.store_wait)
+
+
+async def test_automatic_store_waits_for_disk_space_and_needs_no_operation(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicas, "DISK_RETRY_S", 0.1)
+    monkeypatch.setattr(replicas, "RETRY_S", 0.1)
+    cluster.versions = dict.fromkeys(cluster.versions, kubefort.__version__)
+    cluster.world.host_named("cp-3").health = HostHealth(spare_bytes=-(5 << 20))
+    for setting in ("sqlite", "auto"):
+        await cluster.connected()
+        assert (await cluster.perform("store", StoreArguments(setting))).error == ""
+    coordinator = await cluster.wait(lambda each: each.store_wait.startswith("5 MiB more free disk space on cp-3"))
+    operations = len(coordinator.records.operations())
+    assert coordinator.records.require_cluster().store_epoch == 0
+    cluster.world.host_named("cp-3").health = HostHealth(spare_bytes=1 << 30)
+    records = (await cluster.wait(lambda each: each.store_kind == "etcd")).records
+    assert (records.require_cluster().cluster.store, len(records.operations())) == ("auto", operations)
+
+
+async def test_removals_leave_etcd_before_the_last_control_plane_host(cluster: Replicated) -> None:
+    for name, store in (("cp-3", "etcd"), ("cp-2", "sqlite")):
+        assert (await cluster.perform("reset", ResetArguments(name, force=True))).error == ""
+        assert cluster.world.coordinator.store_kind == store
+    assert cluster.world.coordinator.records.require_cluster().store_epoch == 0
 
 
 @pytest.mark.slow

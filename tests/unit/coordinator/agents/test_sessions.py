@@ -12,8 +12,9 @@ import pytest
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Facts, NodeStatus
-from kubefort_coordinator.agents import sessions as observing
-from kubefort_coordinator.agents.sessions import AgentSessions, is_reachable
+from kubefort.system import reachability
+from kubefort.system.reachability import is_reachable
+from kubefort_coordinator.agents.sessions import AgentSessions
 from kubefort_coordinator.util.notifier import Notifier
 
 
@@ -53,7 +54,7 @@ def test_old_disconnect_does_not_affect_rejoined_host() -> None:
 
 async def test_host_that_accepts_or_refuses_connection_is_reachable(monkeypatch: pytest.MonkeyPatch) -> None:
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
-    monkeypatch.setattr(observing, "KUBELET_PORT", server.sockets[0].getsockname()[1])
+    monkeypatch.setattr(reachability, "KUBELET_PORT", server.sockets[0].getsockname()[1])
     assert await is_reachable("127.0.0.1")
     server.close()
     await server.wait_closed()
@@ -64,7 +65,7 @@ async def test_host_that_drops_packets_is_unreachable(monkeypatch: pytest.Monkey
     full = socket.socket()
     full.bind(("127.0.0.1", 0))
     full.listen(0)
-    monkeypatch.setattr(observing, "KUBELET_PORT", full.getsockname()[1])
+    monkeypatch.setattr(reachability, "KUBELET_PORT", full.getsockname()[1])
     with full, contextlib.ExitStack() as waiting:
         for _ in range(3):  # overflow the backlog, so that the next SYN is dropped
             client = waiting.enter_context(socket.socket())

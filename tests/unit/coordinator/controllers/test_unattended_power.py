@@ -19,7 +19,7 @@ from kubefort.model.power_record import Fence, PowerArguments, PowerRecord
 from kubefort.model.reboot import RebootArguments
 from kubefort.model.spec import EtcdMembership
 from kubefort.model.status import Facts, NodeStatus
-from kubefort_coordinator.agents import sessions
+from kubefort.system import reachability
 from kubefort_coordinator.cluster import power, witnesses
 from kubefort_coordinator.cluster.unattended import evidence
 from kubefort_coordinator.context import Coordinator
@@ -190,7 +190,7 @@ async def rack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     found = Rack(tmp_path)
     monkeypatch.setattr(power, "ask_without_leader", found.ask_bmc)
     monkeypatch.setattr(witnesses, "probe", found.probe)
-    monkeypatch.setattr(sessions, "is_reachable", lambda address: asyncio.sleep(0, False))
+    monkeypatch.setattr(reachability, "is_reachable", lambda address: asyncio.sleep(0, False))
     await found.wait(40)
     yield found
     found.coordinator.close()

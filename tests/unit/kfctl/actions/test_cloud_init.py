@@ -17,10 +17,9 @@ import msgspec
 import pytest
 import yaml
 from kfctl.actions import cloud_init, join
-from kfctl.local import this_host
+from kfctl.local import enrolment, this_host
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.cluster import Cluster
-from kubefort.model.overview import HostOverview
 from kubefort.pki import identity
 
 from tests.support import signing
@@ -196,13 +195,21 @@ def test_join_waits_only_for_an_unavailable_coordinator(
     assert (found, len(made), len(notes)) == (raised, attempts, int(attempts > 1))
 
 
-@pytest.mark.parametrize(("store", "reachable"), [("etcd", True), ("sqlite", False)])
+@pytest.mark.parametrize(
+    ("printed", "published", "tried"),
+    [("1", (), "1"), ("1,3,2", (), "1,3,2"), ("1", (1, 2), "1,2"), ("1,100", (3, 1, 2), "1,3,2")],
+    ids=["one coordinator", "three", "joined since", "virtual IP"],
+)
 def test_user_data_finds_the_leader_after_a_failover(
-    kfctl: Kfctl, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, store: str, reachable: bool
+    kfctl: Kfctl,
+    fake: FakeCoordinator,
+    monkeypatch: pytest.MonkeyPatch,
+    printed: str,
+    published: tuple[int, ...],
+    tried: str,
 ) -> None:
-    hosts = tuple(HostOverview(f"cp{n}", "control-plane", f"10.0.0.{n}", "node", 1, True, 0.0) for n in (3, 2, 1))
-    cluster = msgspec.structs.replace(Cluster("v1.34.3"), store=store)
-    fake.overview = msgspec.structs.replace(fake.overview, cluster=cluster, hosts=hosts)
+    fake.join_address = ",".join(f"10.0.0.{each}" for each in printed.split(","))
+    monkeypatch.setattr(enrolment, "control_planes", lambda _: asyncio.sleep(0, [f"10.0.0.{n}" for n in published]))
     (addresses,) = re.findall(r"kfctl join (\S+) --ca-cert-hash", kfctl(*CREATE, "--preinstalled").stdout)
     asked = list[str]()
 
@@ -216,4 +223,4 @@ def test_user_data_finds_the_leader_after_a_failover(
     monkeypatch.setattr(this_host, "source_address", lambda _: "10.0.0.9")
     monkeypatch.setattr(join, "enrolled", lambda: None)
     result = kfctl("join", addresses, f"--token=abcdef.{SECRET}", f"--ca-cert-hash=sha256:{'0' * 64}", "--dry-run")
-    assert (result.exit_code == 0, asked) == (reachable, ["10.0.0.1", "10.0.0.3", "10.0.0.2"][: 3 if reachable else 1])
+    assert (result.exit_code == 0, asked) == ("2" in tried, [f"10.0.0.{each}" for each in tried.split(",")])

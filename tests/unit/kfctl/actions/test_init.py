@@ -100,7 +100,7 @@ async def test_init_runs_all_steps_in_order(
     assert host == ["setup 127.0.0.1", f"restart {enrolment.AGENT}"]
     order = [name for name, _ in fake.asked]
     assert order == [
-        "GetOverview",
+        *("GetOverview", "GetOverview"),  # the second asks whether the leader can read the bundle where it is
         "AddBundle",
         "ListBundles",
         "StartOperation",

@@ -26,6 +26,7 @@ from kubefort.model.status import Condition, Event, Pending
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
+from tests.support.coordinator.fakes import bundle
 from tests.support.kfctl.cli import Kfctl, fake_binary, json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 from tests.support.kfctl.overviews import FINE, HOST, STATUS
@@ -348,7 +349,10 @@ def test_operation_list_and_abort(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert kfctl("operation", "abort", "op-1").stdout == "Join w1: aborted\n"
 
 
-def test_bundle_add_sends_an_absolute_path(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_bundle_add_sends_an_absolute_path(
+    kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(bundle(tmp_path / "here").parent)
     assert "v1.36.2" in kfctl("bundle", "add", "here").stdout
     assert fake.requests("AddBundle")[0].directory == str(Path("here").absolute())
     assert "v1.36.2     3.6.13  12     3 MiB" in kfctl("bundle", "list").stdout

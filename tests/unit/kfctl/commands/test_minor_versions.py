@@ -73,7 +73,7 @@ def downloaded(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.Monkey
 
     def download(cluster: Cluster, *_: object) -> Path:
         found.append(cluster.kubernetes_version)
-        return tmp_path
+        return Path(bundle(tmp_path, cluster.kubernetes_version))
 
     monkeypatch.setattr(bundles, "download", download)
     monkeypatch.setattr("os.geteuid", lambda: 0)

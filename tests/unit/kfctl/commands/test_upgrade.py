@@ -15,6 +15,7 @@ from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments,
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.versions import parse
 
+from tests.support.coordinator.fakes import bundle
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 
@@ -95,7 +96,7 @@ def test_apply_adds_the_bundle_and_follows(kfctl: Kfctl, fake: FakeCoordinator, 
         "apply",
         "v1.36.2",
         "--bundle",
-        str(tmp_path),
+        str(bundle(tmp_path)),
         "--drain-timeout",
         "90s",
         "--on-drain-timeout",

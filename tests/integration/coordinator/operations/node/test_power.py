@@ -17,9 +17,9 @@ from kubefort.model.cluster import Taint
 from kubefort.model.operation import LabelArguments, NodeChange, OperationState
 from kubefort.model.power import Bmc, PowerReading
 from kubefort.model.power_record import Fence, FenceArguments, PowerAction, PowerArguments, PowerRecord
+from kubefort.system import reachability
 from kubefort.v1.control_pb2 import GetPowerRequest
 from kubefort_coordinator import main
-from kubefort_coordinator.agents import sessions
 from kubefort_coordinator.clients.kubernetes import out_of_service
 from kubefort_coordinator.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.clients.kubernetes.node_labels import label_change_patch
@@ -138,7 +138,7 @@ async def rack(running: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         async def is_reachable(address: str) -> bool:
             return address in found.responding
 
-        monkeypatch.setattr(sessions, "is_reachable", is_reachable)
+        monkeypatch.setattr(reachability, "is_reachable", is_reachable)
         monkeypatch.setattr(power_guards, "IN_FLIGHT_S", 0.0)
         monkeypatch.setattr(returned_hosts, "POLL_INTERVAL_S", 0.05)
         running.world.start_controller("returned-hosts")

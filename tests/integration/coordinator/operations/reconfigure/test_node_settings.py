@@ -26,7 +26,7 @@ async def apply(running: Running, **settings: Any) -> list[str]:
     cluster = coordinator.records.require_cluster().cluster
     content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
     file, named = loader.parse(content, "file", cluster)[0], loader.explicit_settings(content, "file")
-    ((kind, arguments),) = changes(cluster, "sqlite", coordinator.hosts.members(), file, named).operations
+    ((kind, arguments),) = changes(cluster, coordinator.hosts.members(), file, named).operations
     ended = await running.end((await running.start(kind, msgspec.structs.replace(arguments, gate=QUICK_GATE))).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     return [phase.host for phase in ended.phases if phase.name == "reconfigure"]

@@ -49,7 +49,7 @@ def content(**settings: Any) -> bytes:
 
 def found(cluster: Cluster = CLUSTER, members: tuple[HostRecord, ...] = HOSTS, /, **settings: Any) -> Changes:
     file, _ = loader.parse(content(**settings), "cluster.yaml", cluster)
-    return changes(cluster, "sqlite", members, file, loader.explicit_settings(content(**settings), "cluster.yaml"))
+    return changes(cluster, members, file, loader.explicit_settings(content(**settings), "cluster.yaml"))
 
 
 def entry(name: str, **more: Any) -> dict[str, Any]:

@@ -96,6 +96,7 @@ SAMPLES: dict[str, Any] = {
     "certificateAuthorities": ETCD_CA,
     "externalEtcd": ["https://10.0.0.21:2379"],
     "store": "etcd",
+    "deadHostSeconds": 5,
     "files": [
         {"path": "/etc/a", "source": "password", "components": ["kubelet"], "allHosts": True},
         {"path": "/etc/b", "content": f"{SECRET}\n", "mode": "0644"},
@@ -221,9 +222,8 @@ def create(coordinator: Coordinator, **settings: Any) -> Cluster:
     cluster = host_files.with_sources(cluster, lambda _: coordinator.pki.store_file(SECRET.encode()))
     cluster = addon_files.with_stored(cluster, stored)
     derived = f"{cluster.vip.address if cluster.vip else '10.0.0.1'}:{8443 if 'loadBalancer' in settings else 6443}"
-    recorded = msgspec.structs.replace(cluster, endpoint=cluster.endpoint or derived, store="sqlite")
+    recorded = msgspec.structs.replace(cluster, endpoint=cluster.endpoint or derived)
     coordinator.records.put_cluster(ClusterRecord(recorded, "cp1", bootstrapped=True))
-    coordinator.store_kind = cluster.store
     for number, each in enumerate(stored_hosts(coordinator)):
         host = HostRecord(each.name, each.role, each.address, Facts(each.name, "m", each.address), number, "node")
         own = {"labels": each.labels, "taints": each.taints, "run_modes": each.run_modes, "kubelet": each.own_kubelet}

@@ -1,0 +1,58 @@
+"""What kfctl does so that it does not matter which coordinator leads, or that none does."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from pathlib import Path
+
+import msgspec
+import pytest
+from kfctl.actions import adopt, leaderless
+from kfctl.api import credentials
+from kfctl.cli import rollout_options
+from kubefort.config.loader import ClusterFile
+from kubefort.model.cluster import HostEntry
+from kubefort.model.spec import Node
+from kubefort.pki.identity import Identity
+from kubefort.system import files
+
+from tests.support.agent.specs import make_spec
+
+
+@pytest.mark.parametrize(("down", "is_explained"), [((), False), (("cp2",), False), (("cp2", "cp3"), True)])
+async def test_hosts_that_are_down_are_named_without_a_leader(
+    monkeypatch: pytest.MonkeyPatch, down: tuple[str, ...], is_explained: bool
+) -> None:
+    own, *peers = (Node(name, name, "control-plane") for name in ("cp1", "cp2", "cp3"))
+    monkeypatch.setattr(leaderless, "is_replica", lambda: True)
+    monkeypatch.setattr(leaderless, "stored_spec", lambda: msgspec.structs.replace(make_spec(), node=own, peers=peers))
+    monkeypatch.setattr(leaderless, "is_reachable", lambda address, _: asyncio.sleep(0, address not in down))
+    found = await leaderless.hosts_down()
+    assert ((found.hosts, bool(found.detail)) if found else ((), False)) == (down, is_explained)
+    assert found is None or (found.command.startswith("power on cp2") and "kfctl" not in found.command)
+
+
+@pytest.mark.parametrize(("known", "saved"), [("a:1", "a:1,b:1"), ("b:1,a:1", ""), ("tunnel:9", "")])
+def test_a_remote_operator_learns_the_other_coordinators(tmp_path: Path, known: str, saved: str) -> None:
+    operator, file = credentials.Operator(known, Identity("", "", "")), tmp_path / "kfctl.json"
+    assert credentials.with_coordinators(operator, ["a:1", "b:1"], file).address == (saved or known)
+    assert (credentials.read(file).address if file.exists() else "") == saved
+
+
+@pytest.mark.parametrize(
+    ("content", "is_copied"), [(b"#!/bin/sh\n", True), (b"\x7fELF", False), (b"#!" + bytes(1 << 16), False)]
+)
+def test_only_a_small_script_goes_with_its_operation(tmp_path: Path, content: bytes, is_copied: bool) -> None:
+    files.write(tmp_path / "gate", content, 0o755)
+    assert rollout_options._script(str(tmp_path / "gate")) == (content.decode() if is_copied else "")
+
+
+@pytest.mark.parametrize(("planes", "answer", "store"), [(3, "\n", "auto"), (3, "n\n", "sqlite"), (2, "", "auto")])
+def test_adopt_asks_before_it_spreads_the_keys(
+    monkeypatch: pytest.MonkeyPatch, planes: int, answer: str, store: str
+) -> None:
+    hosts = tuple(HostEntry(f"cp{number}", "control-plane") for number in range(planes))
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", hosts=hosts)
+    assert adopt._ask_for_coordinators(file).store == store
