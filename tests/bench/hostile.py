@@ -146,6 +146,7 @@ def is_silent(overview: dict[str, Any] | None, name: str) -> bool:
 def main() -> int:
     with watched_lab() as lab:
         operator = Operator.with_hosts(lab, SUITE, OLD, 3, 1)
+        operator.settings["store"] = "sqlite"
         first = operator.first
         operator.build_from_file()
         each(lambda host: preload(host, f"/opt/kubefort/bin/{NEW}", NEW), operator.hosts)

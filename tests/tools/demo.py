@@ -9,7 +9,7 @@ from contextlib import contextmanager, redirect_stdout
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
-from tests.support.cluster import blackout, checks, services, vip_failover
+from tests.support.cluster import blackout, checks, dead_host, services
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.steps import Steps
 
@@ -36,7 +36,7 @@ class Shown(Steps):
 
 
 def up() -> None:
-    """Build a five-host cluster, cut the power of one host and then of all, publish a Service, and leave it up."""
+    """Build a cluster, publish a Service, cut the power of the first host and then of all, and leave it up."""
     steps = Shown()
     with redirect_stdout(sys.stderr):
         with steps.step(f"download Kubernetes {VERSION} and build its images"):
@@ -51,10 +51,9 @@ def up() -> None:
             checks.deploy_echo(operator)
             checks.cluster_works(operator)
             checks.nothing_to_change(operator)
-        vip_failover.survive(operator)
+        dead_host.survive_first(operator)
         blackout.survive(operator)
-        with steps.step("create a Service of type LoadBalancer, until its address answers"):
-            address = services.publish(operator)
+        services.wait_for_page(operator, address := services.address_of(operator))
     print(
         f"\nThe cluster is running: Kubernetes {VERSION} on 3 control-plane hosts and 2 workers.\n"
         f"The API server is at https://{operator.vip}:6443.\n\n"

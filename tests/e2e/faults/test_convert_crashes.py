@@ -32,6 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
+    operator.settings["store"] = "sqlite"
     operator.settings["etcdSnapshots"] = {"intervalHours": 0}  # a scheduled snapshot would add journal entries
     operator.build_from_file()
     checks.deploy_echo(operator)

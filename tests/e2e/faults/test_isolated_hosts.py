@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
+    operator.settings["store"] = "sqlite"
     one_in_each(operator)
     operator.build_from_file()
     checks.deploy_echo(operator)

@@ -47,6 +47,7 @@ TIMEOUT = 300.0
 def operator(lab: Lab) -> Operator:
     say(f"KUBEFORT_CELLS={CELLS} KUBEFORT_SEED={SEED}")
     operator = Operator.with_hosts(lab, SUITE, OLD, 3, 1)
+    operator.settings["store"] = "sqlite"
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.cluster_works(operator)

@@ -20,6 +20,7 @@ ENCRYPTION_CONFIG = "/var/lib/kubefort/secrets/encryption-config"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
+    operator.settings["store"] = "sqlite"
     operator.build_from_file()
     checks.deploy_echo(operator)
     checks.cluster_works(operator)

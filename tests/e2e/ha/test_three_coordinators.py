@@ -1,4 +1,4 @@
-"""With `store: etcd`, each control-plane host runs a coordinator and one is the leader. The tests run in order."""
+"""By default, each control-plane host runs a coordinator and one is the leader. The tests run in order."""
 
 from __future__ import annotations
 
@@ -26,14 +26,9 @@ FAIL_OVER_S = 15.0
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
-    operator.settings["store"] = "etcd"
     operator.settings["components"] = full_etcd.SMALL_QUOTA
     operator.build_from_file()
     return operator
-
-
-def serving(operator: Operator) -> list[Host]:
-    return [host for host in operator.hosts if host.powered and host.run("ss", "-Hltn", "sport = :7444").strip()]
 
 
 def wait_for_agents(operator: Operator, at: Host) -> None:
@@ -49,13 +44,13 @@ def test_one_coordinator_leads_and_kfctl_works_on_every_host(operator: Operator)
     for host in operator.hosts:
         wait_for_agents(operator, host)
         assert host.exists(f"{DIRECTORY}/bundles/{operator.version}/manifest.json")
-    assert len(serving(operator)) == 1
+    assert len(operator.leaders()) == 1
     operator.kfctl("etcd", "snapshot", "save", "first")
 
 
 @pytest.mark.parametrize("fault", ["power", "freeze"])
 def test_new_leader_resumes_operation(operator: Operator, lab: Lab, fault: str) -> None:
-    (leader,) = serving(operator)
+    (leader,) = operator.leaders()
     shell = next(host for host in operator.hosts if host != leader)
     before = [host.run("pgrep", "kube-scheduler") for host in operator.hosts]
     with BackgroundCommand(shell, "kfctl", "restart", "kube-scheduler") as background:
@@ -75,7 +70,7 @@ def test_new_leader_resumes_operation(operator: Operator, lab: Lab, fault: str) 
         background.succeed()
     checks.etcd_healthy(operator)
     checks.api_servers_ready(operator)
-    operator.retry("only the new leader serves", lambda: len(now := serving(operator)) == 1 and now != [leader], 30)
+    operator.retry("only the new leader serves", lambda: len(now := operator.leaders()) == 1 and now != [leader], 30)
     assert all(host.run("pgrep", "kube-scheduler") != pid for host, pid in zip(operator.hosts, before, strict=True))
     operator.kfctl("etcd", "snapshot", "verify", "first")
     assert took < FAIL_OVER_S
@@ -89,7 +84,7 @@ def test_fleet_ca_rotation_survives_a_failover_at_each_step(operator: Operator) 
     before = shell.read(ca)
     for step in ("use", "drop"):
         shell.run("kfctl", "certs", "rotate-fleet-ca", f"--until={step}", "--yes", timeout=120)
-        (leader,) = serving(operator)
+        (leader,) = operator.leaders()
         leader.run("systemctl", "stop", "kubefort-coordinator")
         wait_for_agents(operator, shell)
         leader.run("systemctl", "start", "kubefort-coordinator")
@@ -101,7 +96,7 @@ def test_fleet_ca_rotation_survives_a_failover_at_each_step(operator: Operator) 
 
 def test_store_switches_to_sqlite_and_back_to_etcd(operator: Operator) -> None:
     operator.kfctl("coordinator", "store", "sqlite", timeout=120)
-    remaining = serving(operator)
+    remaining = operator.leaders()
     operator.retry(
         "keys on one host", lambda: [h for h in operator.hosts if h.exists(f"{DIRECTORY}/pki")] == remaining, 60
     )
@@ -112,11 +107,11 @@ def test_store_switches_to_sqlite_and_back_to_etcd(operator: Operator) -> None:
 def three_coordinators(operator: Operator) -> bool:
     """Return whether every host has a copy of the state in etcd, and one of them leads."""
     copies = all(host.exists(f"{DIRECTORY}/replica.db") and host.exists(f"{DIRECTORY}/pki") for host in operator.hosts)
-    return copies and len(serving(operator)) == 1
+    return copies and len(operator.leaders()) == 1
 
 
 def test_full_etcd_is_freed_without_a_leader(operator: Operator) -> None:
-    (leader,) = serving(operator)
+    (leader,) = operator.leaders()
     full_etcd.fill(leader)
     leader.run("systemctl", "restart", "kubefort-coordinator")  # a full etcd grants no new lease
     operator.retry("etcd has space again", lambda: full_etcd.freed(operator.first), 300)
@@ -138,7 +133,7 @@ def test_restore_of_a_healthy_etcd_keeps_the_coordinator_state(operator: Operato
 
 
 def test_last_remaining_follower_restores_etcd(operator: Operator, lab: Lab) -> None:
-    remaining = next(host for host in reversed(operator.hosts) if host not in serving(operator))
+    remaining = next(host for host in reversed(operator.hosts) if host not in operator.leaders())
     lost = [host for host in operator.hosts if host != remaining]
     lab.cut_power(*lost)
     assert "with-token" in remaining.run("kfctl", "etcd", "snapshot", "list")
@@ -154,7 +149,7 @@ def test_last_remaining_follower_restores_etcd(operator: Operator, lab: Lab) -> 
 
 
 def test_self_upgrade_ends_with_three_coordinators(operator: Operator, tmp_path: Path) -> None:
-    version, (leader,) = f"{__version__}+new", serving(operator)
+    version, (leader,) = f"{__version__}+new", operator.leaders()
     wait_for_agents(operator, leader)
     leader.put(release(tmp_path, version).parent, "/root/new")
     leader.put(REPOSITORY / "dist", "/root/former")

@@ -113,6 +113,9 @@ def test_a_backup_brings_back_a_lost_coordinator_and_a_lost_quorum(
     operator: Operator, lab: Lab, tmp_path: Path
 ) -> None:
     coordinator, survivor, third = operator.control_planes
+    operator.lead_coordinators(coordinator)
+    operator.kfctl("coordinator", "store", "sqlite")
+    operator.retry("one coordinator", lambda: not survivor.exists("/var/lib/kubefort/coordinator"), 60)
     worker = operator.workers[0].name
     operator.kubectl("create", "secret", "generic", "saved", "--from-literal=word=kept")
     backup = restores.back_up(coordinator, tmp_path)

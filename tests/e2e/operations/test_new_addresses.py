@@ -25,6 +25,7 @@ SPEC = "/var/lib/kubefort/spec.json"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
+    operator.settings["store"] = "sqlite"
     run_modes.one_in_each(operator)
     operator.settings |= {"loadBalancer": "haproxy", "components": {"haproxy": {"runMode": "systemd"}}}
     operator.build_from_file()

@@ -146,6 +146,7 @@ class TestThreeFounders:
     @classmethod
     def operator(cls, empty_lab: Lab) -> Iterator[Operator]:
         operator = Operator.with_hosts(empty_lab, "trixie", CURRENT, 3, 0)
+        operator.settings["store"] = "sqlite"
         run_modes.one_in_each(operator)
         operator.build_from_file()
         operator.kubectl("create", "configmap", "kept")

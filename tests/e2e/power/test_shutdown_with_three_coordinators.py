@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
-    operator.settings["store"] = "etcd"
     operator.settings["components"] = {name: {"runMode": "systemd"} for name in ("etcd", "kube-apiserver")}
     operator.build_from_file()
     return operator

@@ -68,7 +68,8 @@ def test_local_service_is_announced_only_where_a_pod_is_ready(operator: Operator
 
 def test_announcements_follow_health_without_agents_and_coordinator(operator: Operator) -> None:
     each(lambda host: host.run("systemctl", "stop", "kubefort-agent"), operator.hosts)
-    operator.first.run("systemctl", "stop", "kubefort-coordinator")
+    for host in operator.control_planes:
+        host.run("systemctl", "stop", "kubefort-coordinator")
     try:
         assert_served(operator)
         frozen = operator.control_planes[2]
@@ -80,7 +81,8 @@ def test_announcements_follow_health_without_agents_and_coordinator(operator: Op
             frozen.run("kill", "-CONT", pid)
         assert_served(operator)
     finally:
-        operator.first.run("systemctl", "start", "kubefort-coordinator")
+        for host in operator.control_planes:
+            host.run("systemctl", "start", "kubefort-coordinator")
         each(lambda host: host.run("systemctl", "start", "kubefort-agent"), operator.hosts)
     racks.wait_for_no_errors(operator)
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster import blackout, checks, services, vip_failover
+from tests.support.cluster import blackout, checks, dead_host, services
 from tests.support.cluster.operator import ADMIN, Operator
 
 pytestmark = [pytest.mark.smoke, pytest.mark.timeout(1500)]
@@ -65,9 +65,13 @@ def test_a_user_gets_a_kubeconfig(operator: Operator) -> None:
     assert "developers" in operator.first.run("kubectl", "--kubeconfig=/root/alice.conf", "auth", "whoami")
 
 
-def test_vip_fails_over_quickly_after_power_cut(operator: Operator) -> None:
-    outage = vip_failover.survive(operator)
-    assert outage < 5, "the limit allows for a busy machine; the demo and the benchmarks measure the actual outage"
+def test_applications_and_kfctl_work_while_the_first_host_is_off(operator: Operator) -> None:
+    """The limits allow for a busy machine; the demo and the benchmarks measure the actual times."""
+    loss, api_outage = dead_host.survive_first(operator)
+    assert len(loss.leads) == 4
+    assert api_outage < 5
+    assert dead_host.removals(operator)[-1:] == [operator.first.name]
+    assert loss.gap_s < 60, "Kubernetes alone takes 68 s"
 
 
 def test_cluster_survives_power_cut_of_all_hosts(operator: Operator) -> None:

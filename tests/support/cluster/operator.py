@@ -124,6 +124,36 @@ class Operator:
         self.init()
         for host in self.hosts[1:]:
             self.join(host)
+        self.wait_for_coordinators()
+
+    def leaders(self) -> list[Host]:
+        """Return the control-plane hosts on which a coordinator serves."""
+        return [
+            each for each in self.control_planes if each.powered and each.run("ss", "-Hltn", "sport = :7444").strip()
+        ]
+
+    def lead_coordinators(self, host: Host) -> None:
+        """Restart the leading coordinator until the one on `host` wins the election."""
+
+        def leads() -> bool:
+            leaders = self.leaders()
+            for other in (one for one in leaders if one != host):
+                other.run("systemctl", "restart", "kubefort-coordinator")
+            return leaders == [host]
+
+        self.retry(f"the coordinator on {host.name} leads", leads, 180)
+
+    def wait_for_coordinators(self) -> None:
+        """Wait for the switch to a coordinator on every control-plane host, if the cluster makes it by itself."""
+        if len(self.control_planes) < 3 or self.settings.get("store") == "sqlite" or "externalEtcd" in self.settings:
+            return
+
+        def have_keys() -> bool:
+            return all(each.exists("/var/lib/kubefort/coordinator/pki/fleet-ca.key") for each in self.control_planes)
+
+        with self.steps.step("until every control-plane host runs a coordinator"):
+            self.retry("every coordinator has the state", have_keys, 300)
+            self.retry("kfctl status is healthy", lambda: self.first.run("kfctl", "status"), 120)
 
     def cluster_file(self) -> str:
         """Return a cluster.yaml that lists all hosts."""
@@ -158,6 +188,7 @@ class Operator:
         with self.steps.step("copy the bundle to cp1"):
             self.first.put(directory or bundle.ensure(self.version), BUNDLE)
         self.bootstrap(f"--bundle={BUNDLE}")
+        self.wait_for_coordinators()
 
     def kfctl(self, *arguments: str, timeout: float = 600.0) -> str:
         """Run kfctl on the first host; print and return its output."""

@@ -1,0 +1,269 @@
+"""Cut the power of one host, leave it off, and measure what applications see. Times are time.monotonic() values."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.lab import Host, LabError, say, until
+from tests.support.cluster import checks, overload, service_client, services
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.probe import Probe
+
+CLEAN_S = 8.0
+"""A dead pod that still gets a fifth of the connections goes unnoticed for this long once in a thousand times."""
+TIMEOUT_S = 600.0
+API = "kubernetes"
+"""The name of the probe of the API's Service, which is reported but has no goal."""
+
+
+@dataclass
+class Loss:
+    """What followed the loss of `host`. `gaps` has each probe's seconds from the cut to the end of its last failure."""
+
+    host: str
+    leads: list[str]
+    gaps: dict[str, float] = field(default_factory=dict)
+    kfctl_gap_s: float | None = None
+
+    @property
+    def gap_s(self) -> float:
+        return max(gap for name, gap in self.gaps.items() if name != API)
+
+
+def deploy(operator: Operator) -> None:
+    """Run a pod on each host, behind a Service with an address if the cluster has a pool. Wait until DNS is spread."""
+    deployment = services.deployment(replicas=len(operator.hosts))
+    deployment["spec"]["template"]["spec"]["topologySpreadConstraints"][0]["whenUnsatisfiable"] = "DoNotSchedule"
+    kind = "LoadBalancer" if operator.service_addresses else "ClusterIP"
+    services.apply(operator, deployment, services.service(type=kind))
+    settle(operator)
+
+
+def ready_nodes(operator: Operator, *selection: str) -> list[str]:
+    """Return the node of each ready pod that kubectl's arguments select."""
+    pods = (pod for pod in operator.get("pods", *selection)["items"] if "deletionTimestamp" not in pod["metadata"])
+    return sorted(pod["spec"]["nodeName"] for pod in pods if checks.condition(pod, "Ready"))
+
+
+def dns_nodes(operator: Operator) -> list[str]:
+    return ready_nodes(operator, "--namespace=kube-system", "--selector=k8s-app=kube-dns")
+
+
+def settle(operator: Operator) -> None:
+    """Wait until each host has a ready pod of the Deployment, and two hosts have one of CoreDNS."""
+    names, selector = {host.name for host in operator.hosts}, f"--selector=app={services.NAME}"
+    operator.retry("a ready pod on each host", lambda: {*ready_nodes(operator, selector)} == names, 300)
+    operator.retry("CoreDNS on two hosts", lambda: len({*(nodes := dns_nodes(operator))}) == len(nodes) == 2, 300)
+
+
+class Clients:
+    """A context manager with a client in a pod's network namespace on `host`, and one outside the cluster."""
+
+    def __init__(self, operator: Operator, host: Host) -> None:
+        found = {each["metadata"]["name"]: each for each in operator.get("services", "--all-namespaces")["items"]}
+        inside = {"dns": ("dns", "kube-dns"), "cluster-ip": ("http", services.NAME), API: ("tcp", API)}
+        self._inside = [f"{probe}={kind}:{found[name]['spec']['clusterIP']}" for probe, (kind, name) in inside.items()]
+        self._outside = [f"outside=http:{services.address_of(operator)}"] if operator.service_addresses else []
+        self._inside += [each.replace("outside", "load-balancer") for each in self._outside]
+        self._host = host
+        self._results: dict[str, list[tuple[float, float, bool]]] = {
+            each.partition("=")[0]: [] for each in (*self._inside, *self._outside)
+        }
+
+    def __enter__(self) -> Clients:
+        script, pod = Path(service_client.__file__).read_text(), self._host.run("pgrep", "--oldest", "httpd").strip()
+        self._processes = [self._host.popen("nsenter", f"-t{pod}", "-n", "python3", "-IBSc", script, *self._inside)]
+        if self._outside:
+            argv = [sys.executable, "-IBSc", script, *self._outside]
+            self._processes.append(subprocess.Popen(argv, stdout=subprocess.PIPE))
+        for process in self._processes:
+            threading.Thread(target=self._read, args=(process,), daemon=True).start()
+        with contextlib.ExitStack() as stack:
+            stack.push(self)
+            self.wait_clean(time.monotonic(), 3.0)
+            stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in self._processes:
+            process.kill()
+            process.wait(10)
+        self._host.run("pkill", "--full", "^python3 -IBSc .*cluster-ip=", check=False)
+
+    def _read(self, process: subprocess.Popen[bytes]) -> None:
+        assert process.stdout is not None
+        with process.stdout:
+            for name, start, end, result in (line.decode().split() for line in process.stdout):
+                self._results[name].append((float(start), float(end), result == "ok"))
+
+    def gaps(self, since: float) -> dict[str, float]:
+        ends = {name: [end for _, end, ok in [*results] if not ok] for name, results in self._results.items()}
+        return {name: round(max([since, *failed]) - since, 1) for name, failed in ends.items()}
+
+    def wait_clean(self, since: float, seconds: float = CLEAN_S) -> None:
+        """Wait until each probe has succeeded `seconds` after the last failure of any, and after `since`."""
+
+        def is_clean() -> bool:
+            due = since + max(self.gaps(since).values()) + seconds
+            return all(any(ok and start > due for start, _, ok in each[-8:]) for each in self._results.values())
+
+        try:
+            until("no connection fails", is_clean, TIMEOUT_S)
+        except LabError as error:
+            raise LabError(f"{error}: the last failures were after {self.gaps(since)} s") from None
+
+
+def controller_manager(operator: Operator) -> str:
+    lease = operator.get("lease", "kube-controller-manager", "--namespace=kube-system")
+    return str(lease["spec"]["holderIdentity"].partition("_")[0])
+
+
+def leads(operator: Operator, host: Host) -> list[str]:
+    """Return what a host leads or holds."""
+    if host not in operator.control_planes:
+        return []
+    found = {
+        "virtual IP": host.name in checks.vip_holders(operator),
+        "etcd": "\netcd_server_is_leader 1" in host.run("curl", "-s", "http://127.0.0.1:2381/metrics"),
+        "controller manager": controller_manager(operator) == host.name,
+        "coordinators": operator.leaders() == [host],
+    }
+    return [name for name, is_leader in found.items() if is_leader]
+
+
+def lead_everything(operator: Operator, host: Host, *, kubefort: bool = True) -> None:
+    """Give a host the virtual IP, which keepalived does by itself, and every leadership."""
+    has, others = leads(operator, host), [each for each in operator.control_planes if each != host]
+    if "controller manager" not in has:
+        with overload.frozen(others, "kube-controller"):
+            operator.retry(
+                "the controller manager's lease moves", lambda: controller_manager(operator) == host.name, 90
+            )
+    if kubefort:
+        operator.lead_coordinators(host)
+    if kubefort and "virtual IP" not in has:
+        operator.retry("the virtual IP moves", lambda: host.run("kfctl", "vip", "move", host.name), 120)
+    if "etcd" not in has:
+        checks.lead_etcd(operator, host)
+
+
+def _kfctl_answers(host: Host) -> float:
+    until("kfctl status answers", lambda: '"overview"' in host.run("kfctl", "status", "-o", "json", check=False), 120)
+    return time.monotonic()
+
+
+def cut(operator: Operator, host: Host, *, kubefort: bool = True) -> Loss:
+    """Cut a host's power, and wait until no connection fails. The host stays off."""
+    loss = Loss(host.name, leads(operator, host))
+    client = next(each for each in reversed(operator.hosts) if each != host)
+    shell = next(each for each in operator.control_planes if each != host)
+    with Clients(operator, client) as clients, ThreadPoolExecutor(1) as thread:
+        begin = time.monotonic()
+        host.cut_power()
+        answered = thread.submit(_kfctl_answers, shell) if kubefort else None
+        clients.wait_clean(begin)
+        loss.gaps, loss.kfctl_gap_s = clients.gaps(begin), round(answered.result() - begin, 1) if answered else None
+    say(str(loss))
+    return loss
+
+
+def restore(operator: Operator, host: Host, *, kubefort: bool = True) -> None:
+    """Power a host on, and wait until the cluster is as it was."""
+    operator.lab.restore_power(host, wait=True)
+    operator.retry(f"{host.name} runs its pod", lambda: host.run("pgrep", "httpd"), 300)
+    checks.etcd_healthy(operator, 300)
+    checks.api_servers_ready(operator, 300)
+    settle(operator)
+    if kubefort:
+        operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 300)
+
+
+def survive_first(operator: Operator) -> tuple[Loss, float]:
+    """Cut the power of the first host, check the cluster without it, and restore it. Also return the API's outage."""
+    first, steps = operator.first, operator.steps
+    with steps.step("start a Service with a pod on each host"):
+        deploy(operator)
+        lead_everything(operator, first)
+    with Probe(operator.vip) as probe, steps.step(f"cut the power of {first.name}, which leads everything"):
+        loss = cut(operator, first)
+    outage = probe.longest_gap()
+    steps.figure("API outage through the virtual IP", f"{outage:.2f} s")
+    steps.figure("last failed DNS lookup in a pod, after the cut", f"{loss.gaps['dns']:.1f} s")
+    steps.figure("last failed lookup or connection to the Service", f"{loss.gap_s:.1f} s")
+    steps.figure("kfctl status on another host", f"{loss.kfctl_gap_s:.1f} s")
+    with steps.step(f"restore power to {first.name}, until the cluster is healthy"):
+        restore(operator, first)
+    return loss, outage
+
+
+def removals(operator: Operator) -> list[str]:
+    """Return, for each time that Kubefort took pods out of their Services, the name of their host."""
+    shell = next(host for host in operator.control_planes if host.powered)
+    events = map(json.loads, shell.run("kfctl", "events", "-o", "json", timeout=120).splitlines())
+    return [each["host"] for each in events if each["reason"] == "EndpointsRemoved"]
+
+
+def false_alarms(operator: Operator) -> Iterator[tuple[str, Callable[[], str]]]:
+    """Yield faults that leave every pod reachable. One returns the name of a host whose pods it does cut off, or ""."""
+    worker = operator.workers[0]
+
+    def stopped(*units: str) -> str:
+        worker.run("systemctl", "stop", *units)
+        time.sleep(15)
+        worker.run("systemctl", "start", *units)
+        return ""
+
+    def frozen() -> str:
+        worker.run("systemctl", "kill", "--signal=STOP", "kubefort-agent", "kubelet")
+        time.sleep(22)
+        worker.run("systemctl", "kill", "--signal=CONT", "kubefort-agent", "kubelet")
+        return ""
+
+    def link_down() -> str:
+        for pause in (6.0, 6.3, 6.6):  # at different points between two keepalives
+            worker.pull_cable()
+            time.sleep(2)
+            worker.plug_cable()
+            time.sleep(pause)
+        return ""
+
+    def port_blocked(sources: str) -> str:
+        (leader,) = operator.leaders()
+        rule = f"chain input {{ type filter hook input priority -10; {sources} tcp dport 7444 drop; }}"
+        leader.run("nft", f"table inet isolated {{ {rule}; }}")
+        time.sleep(20)
+        leader.run("nft", "delete table inet isolated")
+        return ""
+
+    def partitioned() -> str:
+        (leader,) = operator.leaders()
+        operator.lab.partition([leader], [each for each in operator.hosts if each != leader])
+        time.sleep(20)
+        operator.lab.heal()
+        return leader.name
+
+    yield "a stopped agent", lambda: stopped("kubefort-agent")
+    yield "a stopped kubelet", lambda: stopped("kubefort-agent", "kubelet")  # the agent would start it again
+    yield "a frozen agent and kubelet", frozen
+    yield "a link that is down for 2 s", link_down
+    yield "a host that cannot reach the coordinator", lambda: port_blocked(f"ip saddr {worker.address}")
+    yield "a coordinator that no host can reach", lambda: port_blocked("")
+    yield "a coordinator whose host is cut off", partitioned
+
+
+def wrongly_removed(operator: Operator, fault: Callable[[], str]) -> int:
+    """Run a fault, wait until every pod is ready again, and count the hosts whose pods left their Services."""
+    before = len(removals(operator))
+    cut_off = fault()
+    operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 300)
+    settle(operator)
+    return sum(name != cut_off for name in removals(operator)[before:])
