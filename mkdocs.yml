@@ -103,6 +103,7 @@ nav:
       - concepts/service-addresses.md
       - concepts/bgp.md
       - concepts/data-retention.md
+      - concepts/host-failure.md
       - concepts/damaged-files.md
       - concepts/glossary.md
   - Reference:
