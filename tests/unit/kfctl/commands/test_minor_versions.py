@@ -73,7 +73,8 @@ def downloaded(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.Monkey
 
     def download(cluster: Cluster, *_: object) -> Path:
         found.append(cluster.kubernetes_version)
-        return Path(bundle(tmp_path, cluster.kubernetes_version))
+        bundle(tmp_path, cluster.kubernetes_version)
+        return tmp_path
 
     monkeypatch.setattr(bundles, "download", download)
     monkeypatch.setattr("os.geteuid", lambda: 0)
@@ -181,7 +182,8 @@ def test_upgrade_downloads_the_newest_patch_of_each_minor_version(
     assert (planned.exit_code, downloaded, requested(fake)) == (3, [], [])
     assert "Download Kubernetes v1.36.90" in planned.stdout
     assert "kfctl upgrade apply v1.37.90 --multi-minor" in planned.stdout
-    assert kfctl("upgrade", "apply", "1.37", "--multi-minor", site.flag).exit_code == 0
+    applied = kfctl("upgrade", "apply", "1.37", "--multi-minor", site.flag)
+    assert applied.exit_code == 0, applied.stderr
     assert (downloaded, requested(fake)) == (["v1.35.90", "v1.36.90", "v1.37.90"], ["v1.37.90"])
     assert len(fake.requests("AddBundle")) == 3
 
