@@ -9,7 +9,7 @@ import yaml
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
-from tests.support.cluster import checks, web
+from tests.support.cluster import checks, dead_host, web
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
 from tests.support.kubeadm.cases import AUTHORIZATION, CASES, fragment
@@ -26,7 +26,7 @@ SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     """Build the kubeadm cluster with an operator's settings, and with one scheduler manifest edited by hand."""
-    operator = Operator.with_hosts(lab, "trixie", OLD, 2, 1)
+    operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
     each(lambda host: host.write(*AUTHORIZATION), operator.control_planes)
     settings = {key: value for key, value in fragment(*CASES).items() if key != "etcd"}  # the lab sets etcd's image
     replace(for_kubeadm(operator), settings=yaml.safe_dump(settings)).build()
@@ -66,17 +66,21 @@ def test_adopt_without_yes_only_plans(operator: Operator) -> None:
         adopt.succeed()
     code, plan = operator.first.run_coded("kfctl", "plan", check=False)
     print(plan)
-    assert (code, plan.count("will be kept"), plan.count("will be restarted")) == (3, 7, 1)
+    assert (code, plan.count("will be kept"), plan.count("will be restarted")) == (3, 11, 1)
     assert "--v=1" in plan
     assert (processes(operator), each(files, operator.hosts)) == before
 
 
 def test_matching_components_are_not_restarted(operator: Operator) -> None:
     before = processes(operator)
+    dns = {each for each in before if each[1] == "coredns"}
     with web.no_downtime(operator, "adopt"):
         operator.kfctl("adopt", "--yes", DROP_EDITS)
+        operator.wait_for_coordinators()
+        operator.retry("CoreDNS is replaced", lambda: not dns & processes(operator), 180)
     ended = sorted(each[:2] for each in before - processes(operator) if each[1] not in ("kubelet", "containerd"))
-    assert ended == [("cp2", "kube-scheduler"), ("cp2", "pause")]
+    pods = [("cp2", "kube-scheduler"), *(each[:2] for each in dns)]
+    assert ended == sorted([*pods, *((host, "pause") for host, _ in pods)])
     checks.nothing_to_change(operator)
     checks.view_changes_nothing(operator)
 
@@ -86,6 +90,12 @@ def test_adopted_cluster_can_be_upgraded(operator: Operator) -> None:
     operator.kfctl("upgrade", "apply", NEW, timeout=900)
     assert checks.kubelets(operator) == {NEW}
     checks.cluster_works(operator)
+
+
+def test_applications_survive_the_first_host(operator: Operator) -> None:
+    dead_host.deploy(operator)
+    assert dead_host.cut(operator, operator.first).gap_s < 40, "Kubernetes alone takes longer"
+    dead_host.restore(operator, operator.first)
 
 
 def test_reset_removes_kubeadm_credentials(operator: Operator) -> None:

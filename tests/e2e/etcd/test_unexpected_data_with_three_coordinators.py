@@ -1,0 +1,60 @@
+"""All of etcd comes back older, and with it the coordinators' state. Follow docs/recovery/unexpected-data.md."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from tests.lab import Lab, each
+from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks
+from tests.support.cluster.operator import Operator
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+MEMBER, OLDER = "/var/lib/etcd/member", "/var/older-member"
+MARKER_S = 20.0
+"""Longer than the coordinator takes to renew its marker in etcd."""
+DOCTOR = ("sh", "-c", "kfctl doctor -o json 2>/dev/null || true")
+
+
+def test_doctor_leads_back_to_the_newer_data(lab: Lab) -> None:
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
+    operator.build_from_file()
+    host = operator.first
+
+    def everywhere(script: str) -> None:
+        each(lambda one: one.run("sh", "-ec", script), operator.hosts)
+
+    time.sleep(MARKER_S)
+    everywhere("pkill -STOP -x etcd")
+    everywhere(f"cp -a {MEMBER} {OLDER}")
+    everywhere("pkill -CONT -x etcd")
+    operator.retry("a write", lambda: operator.kubectl("create", "configmap", "newer"), 60)
+    operator.retry("a snapshot", lambda: operator.kfctl("etcd", "snapshot", "save", "good"), 120)
+    time.sleep(MARKER_S)
+    everywhere("pkill -STOP -x etcd")
+    everywhere(f"rm -r {MEMBER}; cp -a {OLDER} {MEMBER}; sync")
+    lab.cut_power()
+    lab.restore_power()
+    checks.api_servers_ready(operator, 180)
+
+    def offers(command: str) -> bool:
+        found = json.loads(host.run(*DOCTOR, timeout=120))
+        print(json.dumps(found, indent=1))
+        return command in json.dumps(found)
+
+    operator.retry("doctor offers to take over", lambda: offers("kfctl coordinator store sqlite --force"), 120)
+    assert operator.leaders() == []
+    assert host.run_coded("kfctl", "status", check=False)[0] != 0
+    operator.kfctl("coordinator", "store", "sqlite", "--force", "--yes")
+    operator.retry("the state is confirmed", lambda: operator.kfctl("coordinator", "confirm", "--yes"), 120)
+    operator.retry("doctor offers the snapshot", lambda: offers("kfctl etcd restore good --discard-current-data"), 120)
+    assert host.run_coded("kfctl", "etcd", "snapshot", "save", check=False)[0] != 0
+    operator.kfctl("etcd", "restore", "good", "--discard-current-data", "--yes")
+    operator.kfctl("coordinator", "store", "auto", "--yes")
+    operator.wait_for_coordinators()
+    checks.nodes_ready(operator)
+    assert operator.kubectl("get", "configmap", "newer", "--ignore-not-found")
