@@ -23,7 +23,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
-from kfctl.actions.leaderless import ELECTION_S, failing_members, hosts_down, is_replica
+from kfctl.actions.leaderless import ELECTION_S, etcd_members, hosts_down, is_replica, lost_quorum
 from kfctl.actions.missing_data import local_missing_data, with_local_missing_data
 from kfctl.api import credentials
 from kfctl.api.client import connect
@@ -104,7 +104,10 @@ async def _without_coordinator(error: KubefortError) -> list[Problem]:
         return [down]
     why, command = [await _why_not_leading()], error.hint
     if is_replica() and isinstance(error, Unavailable):
-        members = await failing_members()
+        found = await etcd_members()
+        if quorum := lost_quorum(found):
+            return [*filter(None, [down]), quorum]
+        members = [each for each in found if not each.healthy]
         why += (f"etcd on {each.name}: {each.problem}" for each in members)
         command = (
             f"kfctl doctor    # again after an election, in {ELECTION_S:.0f} s; then on the other control-plane hosts"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
@@ -72,13 +72,30 @@ async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
     return await _local_snapshots()
 
 
-async def failing_members() -> list[EtcdMember]:
-    """Return the etcd members that this host finds unhealthy, or [] if it cannot ask them."""
+async def etcd_members() -> tuple[EtcdMember, ...]:
+    """Return the etcd members as this host finds them, or () if it cannot ask them."""
     try:
         found = await coordinator_setup.call("cannot ask the etcd members for their status", "etcd-status")
     except KubefortError:
-        return []
-    return [each for each in document.decode(found, EtcdStatus, "the status of etcd").members if not each.healthy]
+        return ()
+    return document.decode(found, EtcdStatus, "the status of etcd").members
+
+
+def lost_quorum(members: Sequence[EtcdMember]) -> Problem | None:
+    """Return the finding for too few members that respond. A healthy member proves that the others are only slow."""
+    voters = [each for each in members if not each.learner]
+    silent = [each for each in voters if not each.version]
+    running, needed = len(voters) - len(silent), len(voters) // 2 + 1
+    if not silent or running >= needed or any(each.healthy for each in members):
+        return None
+    return Problem(
+        Reason.ETCD_QUORUM_LOST,
+        f"etcd has no quorum: {running} of {len(voters)} members running, {needed} required",
+        "until it has, the API is unavailable and no coordinator leads",
+        f"kfctl doctor    # on {' and '.join(each.name for each in silent)}, to see why etcd does not respond there\n"
+        'only if their data is lost, follow "Recover from a lost etcd quorum" in the documentation',
+        tuple(each.host for each in silent if each.host),
+    )
 
 
 async def hosts_down() -> Problem | None:

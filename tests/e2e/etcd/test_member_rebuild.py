@@ -36,6 +36,7 @@ def operator(lab: Lab) -> Iterator[Operator]:
     operator.init("--config=/root/small-etcd.yaml")
     for host in operator.hosts[1:]:
         operator.join(host)
+    operator.wait_for_coordinators()
     checks.nodes_ready(operator)
     yield operator
     print(f"\n{operator.steps.table()}")
@@ -99,4 +100,5 @@ def test_without_quorum_nothing_is_changed_and_doctor_reports_it(operator: Opera
 
     operator.retry("doctor reports the lost quorum", reported, TIMEOUT_S)
     for host in operator.control_planes[1:]:
+        print(host.run_coded("kfctl", "doctor", check=False)[1])
         assert host.run("stat", "--format=%s", f"{DATA}/snap/db").strip() == "4096"

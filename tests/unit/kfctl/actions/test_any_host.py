@@ -13,6 +13,7 @@ from kfctl.api import credentials
 from kfctl.cli import rollout_options
 from kubefort.config.loader import ClusterFile
 from kubefort.model.cluster import HostEntry
+from kubefort.model.etcd_status import EtcdMember
 from kubefort.model.spec import Node
 from kubefort.pki.identity import Identity
 from kubefort.system import files
@@ -31,6 +32,20 @@ async def test_hosts_that_are_down_are_named_without_a_leader(
     found = await leaderless.hosts_down()
     assert ((found.hosts, bool(found.detail)) if found else ((), False)) == (down, is_explained)
     assert found is None or (found.command.startswith("power on cp2") and "kfctl" not in found.command)
+
+
+@pytest.mark.parametrize(
+    ("states", "silent"),
+    [("r--", ("cp2", "cp3")), ("---", ("cp1", "cp2", "cp3")), ("rr-", None), ("h--", None), ("", None)],
+)
+def test_a_lost_quorum_is_named_without_a_leader(states: str, silent: tuple[str, ...] | None) -> None:
+    """A member is healthy (h), responds without a leader (r), or does not respond (-)."""
+    members = [
+        EtcdMember(f"cp{number}", f"cp{number}", healthy=state == "h", version="" if state == "-" else "3.5.16")
+        for number, state in enumerate(states, 1)
+    ]
+    found = leaderless.lost_quorum(members)
+    assert (found.hosts if found else None) == silent
 
 
 @pytest.mark.parametrize(("known", "saved"), [("a:1", "a:1,b:1"), ("b:1,a:1", ""), ("tunnel:9", "")])
