@@ -56,31 +56,27 @@ sync
 """
 
 
-def until_ready(first: Host) -> None:
-    """Wait until every node and every kube-system pod is Ready."""
-
-    def state() -> Any:
-        output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
-        return json.loads(output)["items"]
+def until_ready(first: Host) -> list[Any]:
+    """Wait until every node and PODS kube-system pods are Ready, and return them. A CoreDNS pod may be moving."""
+    found: list[Any] = []
 
     def ready() -> bool:
         try:
-            found = state()
+            output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
         except LabError:
             return False
-        nodes = [each for each in found if each["kind"] == "Node"]
-        pods = [each for each in found if each["kind"] == "Pod"]
-        complete = len(nodes) == NODES and len(pods) == PODS
-        return complete and all(condition(each, "Ready") for each in found)
+        found[:] = (each for each in json.loads(output)["items"] if condition(each, "Ready"))
+        nodes = sum(each["kind"] == "Node" for each in found)
+        return nodes == NODES and len(found) - nodes >= PODS
 
     until("every node and system pod is Ready", ready, 400, interval=0.5)
+    return found
 
 
-def ready_times(first: Host, begin: float) -> dict[str, float]:
+def ready_times(items: list[Any], begin: float) -> dict[str, float]:
     """Return when each node and pod became Ready, in seconds after `begin`. Kubernetes records whole seconds."""
-    output = first.run("kubectl", f"--kubeconfig={ADMIN}", "get", "nodes,pods", "-n=kube-system", "-o=json")
     found = {}
-    for item in json.loads(output)["items"]:
+    for item in items:
         ready = next(each for each in item["status"]["conditions"] if each["type"] == "Ready")
         moment = datetime.datetime.fromisoformat(ready["lastTransitionTime"].replace("Z", "+00:00")).timestamp()
         started = [each["state"]["running"]["startedAt"] for each in item["status"].get("containerStatuses", ())]
@@ -101,11 +97,11 @@ def measure_kubefort() -> tuple[float, dict[str, float]]:
         start, clock = time.monotonic(), time.time()
         operator.bootstrap()
         done = time.monotonic() - start
-        until_ready(operator.first)
+        ready = until_ready(operator.first)
         took = time.monotonic() - start
         phases = phase_durations(operator, clock)
         print(operator.steps.table(), file=sys.stderr)
-        details = {**phases, "kfctl init returned": done, **ready_times(operator.first, clock)}
+        details = {**phases, "kfctl init returned": done, **ready_times(ready, clock)}
         return took, {**details, "floor": measure_floor(operator)}
 
 
@@ -152,9 +148,9 @@ def measure_kubeadm() -> tuple[float, dict[str, float]]:
         with operator.steps.step("kubeadm init and joins"):
             kubeadm.build()
         done = time.monotonic() - start
-        until_ready(operator.first)
+        ready = until_ready(operator.first)
         took = time.monotonic() - start
-        return took, {"kubeadm's commands returned": done, **ready_times(operator.first, clock)}
+        return took, {"kubeadm's commands returned": done, **ready_times(ready, clock)}
 
 
 def main() -> int:

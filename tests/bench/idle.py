@@ -70,8 +70,9 @@ def cpu_seconds(host: Host, group: str, pids: list[str]) -> float:
 
 
 def measure(hosts: list[Host], seconds: float) -> dict[str, float]:
-    """Return memory (median over time) and CPU use of the coordinator, and of the agents averaged over the hosts."""
-    watched = [(host, "kubefort-agent.service") for host in hosts] + [(hosts[0], "kubefort-coordinator.service")]
+    """Return memory (median over time) and CPU use of the busiest coordinator, and of the average agent."""
+    watched = [(host, "kubefort-agent.service") for host in hosts]
+    watched += [(host, "kubefort-coordinator.service") for host in hosts if host.name.startswith("cp")]
     samples = [[sample_usage(host, unit) for host, unit in watched]]
     begin = time.monotonic()
     while (now := time.monotonic()) < begin + seconds:
@@ -83,10 +84,10 @@ def measure(hosts: list[Host], seconds: float) -> dict[str, float]:
     for (host, unit), mb, percent in zip(watched, rss, cpu, strict=True):
         print(f"{host.name:4} {unit:30} {mb:6.1f} MB {percent:6.2f} %")
     return {
-        "agent_rss_mb": round(statistics.mean(rss[:-1]), 1),
-        "agent_cpu_percent": round(statistics.mean(cpu[:-1]), 2),
-        "coordinator_rss_mb": round(rss[-1], 1),
-        "coordinator_cpu_percent": round(cpu[-1], 2),
+        "agent_rss_mb": round(statistics.mean(rss[: len(hosts)]), 1),
+        "agent_cpu_percent": round(statistics.mean(cpu[: len(hosts)]), 2),
+        "coordinator_rss_mb": round(max(rss[len(hosts) :]), 1),
+        "coordinator_cpu_percent": round(max(cpu[len(hosts) :]), 2),
     }
 
 

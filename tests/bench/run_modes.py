@@ -3,7 +3,7 @@
 For each run mode, a cluster is upgraded by one minor version. Then each component is measured on one host.
 
 Measurements:
-    upgrade: Seconds that `kfctl upgrade apply` takes.
+    upgrade: Seconds that `kfctl bundle add` and `kfctl upgrade apply` take.
     memory: RSS in MB, including overhead (container shim, pause process, Docker daemon).
     restart: Seconds without a successful health check during `kfctl restart`.
     start: Seconds from power-on to the first successful health check.
@@ -64,8 +64,8 @@ def start(operator: Operator, host: Host) -> dict[str, float]:
 def upgrade(operator: Operator) -> float:
     """Upgrade the cluster and return the seconds taken, including the distribution of artifacts."""
     operator.first.put(bundle.ensure(VERSION), f"{BUNDLE}-new")
-    operator.first.run("kfctl", "bundle", "add", f"{BUNDLE}-new", timeout=600)
     begin = time.monotonic()
+    operator.first.run("kfctl", "bundle", "add", f"{BUNDLE}-new", timeout=600)
     say(operator.first.run("kfctl", "upgrade", "apply", VERSION, timeout=3000))
     return time.monotonic() - begin
 

@@ -64,6 +64,7 @@ def test_init_and_join_build_a_cluster(operator: Operator) -> None:
     print(operator.init("--pod-network-cidr=fd00:60::/48", "--service-cidr=fd00:61::/112"))
     for host in operator.hosts[1:]:
         operator.join(host)
+    operator.wait_for_coordinators()
     checks.deploy_echo(operator)
     checks.cluster_works(operator)
     has_only_ipv6(operator)

@@ -31,6 +31,7 @@ def operator(lab: Lab) -> Operator:
     operator.first.put(bundle.ensure(operator.version), BUNDLE)
     operator.first.write(CLUSTER_FILE, json.dumps(json.loads(operator.cluster_file()) | {"encryptionAtRest": True}))
     bootstrap(operator)
+    operator.wait_for_coordinators()
     checks.deploy_echo(operator)
     checks.cluster_works(operator)
     return operator

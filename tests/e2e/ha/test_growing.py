@@ -75,6 +75,7 @@ def test_one_host_gains_a_virtual_ip_and_two_more_hosts(operator: Operator) -> N
     assert_endpoint(operator, vip)
     for host in operator.control_planes[1:]:
         operator.join(host)
+    operator.wait_for_coordinators()
     checks.one_holder(operator)
 
 
@@ -104,7 +105,6 @@ def test_virtual_ip_is_removed_only_when_the_endpoint_does_not_need_it(operator:
 def test_three_hosts_gain_a_virtual_ip_and_survive_the_loss_of_the_first(operator: Operator, lab: Lab) -> None:
     vip = address(operator, 252)
     apply_under_load(operator, vip, vip={"address": vip})
-    operator.wait_for_coordinators()
     lab.cut_power(operator.first)
     second = operator.control_planes[1]
     operator.retry("a write through the virtual IP", lambda: second.run("kubectl", "create", "namespace", "after"), 60)

@@ -33,6 +33,7 @@ def operator(lab: Lab) -> Operator:
     operator.install()
     operator.first.put(balancers.ensure(operator.version, BALANCER_IMAGES), BUNDLE)
     operator.bootstrap(f"--bundle={BUNDLE}")
+    operator.wait_for_coordinators()
     checks.nodes_ready(operator)
     return operator
 

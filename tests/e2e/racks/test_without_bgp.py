@@ -38,6 +38,7 @@ def test_cluster_gains_two_subnets_without_restarting_pods(operator: Operator) -
         if host not in rack.hosts:
             operator.install_on(host)
             operator.join(host)
+    operator.wait_for_coordinators()
     checks.cluster_works(operator)
     assert before < containers(operator)
     racks.large_packets_pass(operator)

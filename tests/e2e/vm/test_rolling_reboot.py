@@ -24,5 +24,6 @@ def test_rebooting_all_hosts_causes_no_downtime(lab: Lab) -> None:
     operator.init()
     for host in (vm, *containers):  # the emulated host joins while the others take no CPU time
         operator.join(host)
+    operator.wait_for_coordinators()
     rolling_reboot.without_downtime(operator, rolling_reboot.deploy(operator))
     print(operator.steps.table())
