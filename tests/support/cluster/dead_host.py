@@ -41,6 +41,8 @@ class Loss:
 
 def deploy(operator: Operator) -> None:
     """Run a pod on each host, behind a Service with an address if the cluster has a pool. Wait until DNS is spread."""
+    # In a rolling update, the scheduler counts the old pods too, and can leave a host without a new one.
+    operator.kubectl("delete", "deployment", services.NAME, "--ignore-not-found", "--cascade=foreground", timeout=120)
     deployment = services.deployment(replicas=len(operator.hosts))
     deployment["spec"]["template"]["spec"]["topologySpreadConstraints"][0]["whenUnsatisfiable"] = "DoNotSchedule"
     kind = "LoadBalancer" if operator.service_addresses else "ClusterIP"
