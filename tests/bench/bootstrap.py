@@ -66,7 +66,7 @@ def until_ready(first: Host) -> list[Any]:
         except LabError:
             return False
         found[:] = (each for each in json.loads(output)["items"] if condition(each, "Ready"))
-        nodes = sum(each["kind"] == "Node" for each in found)
+        nodes = len([each for each in found if each["kind"] == "Node"])
         return nodes == NODES and len(found) - nodes >= PODS
 
     until("every node and system pod is Ready", ready, 400, interval=0.5)
