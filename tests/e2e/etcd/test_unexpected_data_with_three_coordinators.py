@@ -54,6 +54,7 @@ def test_doctor_leads_back_to_the_newer_data(lab: Lab) -> None:
     operator.retry("doctor offers the snapshot", lambda: offers("kfctl etcd restore good --discard-current-data"), 120)
     assert host.run_coded("kfctl", "etcd", "snapshot", "save", check=False)[0] != 0
     operator.kfctl("etcd", "restore", "good", "--discard-current-data", "--yes")
+    operator.kfctl("etcd", "snapshot", "save")  # until one succeeds, status reports the one that was refused
     operator.kfctl("coordinator", "store", "auto", "--yes")
     operator.wait_for_coordinators()
     checks.nodes_ready(operator)
