@@ -19,7 +19,7 @@ from kfctl.actions.operators import Grant
 from kfctl.api.credentials import Operator
 from kubefort import disks
 from kubefort.config.loader import ClusterFile
-from kubefort.model import vip, vip_services
+from kubefort.model import connectivity, vip, vip_services
 from kubefort.model.access import AuditEntry
 from kubefort.model.bundle import Manifest
 from kubefort.model.cluster_shutdown import Countdown
@@ -65,6 +65,8 @@ DOCUMENTS: dict[str, Any] = {
     "wire/checks": tuple[Check, ...],
     "wire/upgrade": Upgrade,
     "wire/host-health": HostHealth,
+    "wire/connectivity-request": connectivity.Request,
+    "wire/connectivity-answer": connectivity.Answer,
     "wire/support-part": SupportPart,
     "wire/log-query": LogQuery,
     "wire/log-lines": tuple[LogLine, ...],

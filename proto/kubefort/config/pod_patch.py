@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child
+from kubefort.kubeadm.documents import quantity
 from kubefort.kubeadm.names import REQUESTS
 from kubefort.model.cluster import Volume
 
@@ -43,8 +43,6 @@ _MOUNT: Fields = {
 _VOLUME: Fields = {str: "name", dict: "downwardAPI emptyDir hostPath image nfs"}
 _ENV: Fields = {str: "name value", dict: "valueFrom"}
 _TYPES = {str: "a string", dict: "a mapping", list: "a list", int: "an integer", bool: "true or false"}
-
-_QUANTITY = re.compile(r"(\d+\.?\d*|\.\d+)(?:([eE][-+]?\d{1,2})|([KMGTPE])i|([numkMGTPE]))?")
 
 
 def patch_problems(component: str, patch: Mapping[str, Any], volumes: Collection[str]) -> list[Problem]:
@@ -157,18 +155,9 @@ def _resources(path: str, resources: Mapping[str, Any], component: str) -> Itera
     requests, limits = {} if given is None else defaults | given, resources.get("limits") or {}
     for key, values in (("requests", requests), ("limits", limits)):
         for name, value in values.items():
-            if value is not None and _quantity(value) is None:
+            if value is not None and quantity(value) is None:
                 yield Problem(child(child(path, key), name), f'"{value}" is not a quantity such as 500m or 2Gi')
     for name, value in limits.items():
-        limit, request = _quantity(value), _quantity(requests.get(name))
+        limit, request = quantity(value), quantity(requests.get(name))
         if limit is not None and request is not None and limit < request:
             yield Problem(child(f"{path}.limits", name), f"{value} is less than the request, {requests[name]}")
-
-
-def _quantity(value: object) -> float | None:
-    match = _QUANTITY.fullmatch(str(value))
-    if match is None:
-        return None
-    binary = 1024.0 ** ("KMGTPE".index(match[3]) + 1) if match[3] else 1.0
-    exponent = f"e{3 * ('num kMGTPE'.index(match[4]) - 3)}" if match[4] else match[2] or ""
-    return float(match[1] + exponent) * binary

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kubefort.diagnosis import hosts, releases, vip
+from kubefort.diagnosis.causes import DOWN, without_symptoms
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.crash_signatures import explain
@@ -24,7 +25,6 @@ LATE_SNAPSHOT_S = 2 * 3600.0
 """The grace period for a scheduled snapshot. A failed snapshot is retried after an hour."""
 
 _RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
-_DOWN = (Reason.HOST_UNREACHABLE, Reason.HOST_OFF, Reason.HOST_FENCED, Reason.HOST_HELD_OFF)
 
 
 def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]:
@@ -33,13 +33,13 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
     `advice` adds the lasting risks of a cluster that works.
     """
     of_hosts = [*hosts.problems(overview)]
-    return (
-        *(each for each in of_hosts if each.reason in _DOWN),
+    found = (
+        *(each for each in of_hosts if each.reason in DOWN),
         *_coordinator(overview),
         *_etcd_data(overview),
         *_operations(overview),
         *_blocked(overview),
-        *(each for each in of_hosts if each.reason not in _DOWN),
+        *(each for each in of_hosts if each.reason not in DOWN),
         *_quorum(overview),
         *(overview.health.problems if overview.health else ()),
         *overview.service_problems,
@@ -54,6 +54,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *(_single_coordinator(overview) if advice else ()),
         *(releases.problems(overview) if advice else ()),
     )
+    return without_symptoms(found)
 
 
 def healthy(found: Iterable[Problem]) -> bool:

@@ -27,6 +27,7 @@ _OLD_DATA = f"on {{host}}: rm -r {ETCD_DATA}/NAME    # once the cluster is healt
 _FIXES = {
     # the check's name up to the first "-": one command per line
     "DiskSpace": "on {host}: df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail    # find what uses the space",
+    "FreeMemory": "on {host}: ps -eo rss,comm --sort=-rss | head    # find what uses the memory",
     "EtcdDisk": "on {host}: iostat -x 5    # check the disk's load; etcd needs a dedicated disk or an SSD",
     "EtcdSpace": (
         "kfctl etcd defrag\n"
@@ -80,7 +81,9 @@ def fix_for(check: Check, host: str) -> str:
     return _FIXES.get(check.name.partition("-")[0], _OTHER).format(host=host)
 
 
-def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, connected: bool) -> Problem:
+def unhealthy(
+    host: str, condition: Condition, run_mode: str, now: float, *, connected: bool, has_quorum: bool = True
+) -> Problem:
     """Return the finding for a component that is not ok: duration, cause, and the command that shows its logs.
 
     If the agent is not `connected`, the command is one to run on the host itself.
@@ -98,7 +101,8 @@ def unhealthy(host: str, condition: Condition, run_mode: str, now: float, *, con
     command = f"kfctl logs {component} --host {host} --tail 50" if connected and component != "docker" else on_host
     why, cause = condition.message, explain(component, condition.log)
     if cause is not None:
-        why, command = f"{cause.summary}; {why}", f"{cause.command.format(host=host)}\n{command}"
+        why = f"{cause.summary}; {why}"
+        command = f"{cause.command.format(host=host)}\n{command}" if has_quorum or not cause.unusable else command
     if condition.log:
         why = f"{why}; last log line: {condition.log[-1]}"
     what = f"{component} is unhealthy{since}"

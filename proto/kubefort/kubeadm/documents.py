@@ -8,6 +8,7 @@ from typing import Any
 
 _UNITS_S = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _TERM = r"(\d+\.?\d*|\.\d+)(ns|us|µs|ms|s|m|h)"
+_QUANTITY = re.compile(r"(\d+\.?\d*|\.\d+)(?:([eE][-+]?\d{1,2})|([KMGTPE])i|([numkMGTPE]))?")
 
 
 def merged(document: Mapping[str, object], patch: Mapping[str, object]) -> dict[str, Any]:
@@ -51,3 +52,13 @@ def seconds(duration: object) -> float | None:
         return None
     total = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_TERM, duration))
     return -total if duration.startswith("-") else total
+
+
+def quantity(value: object) -> float | None:
+    """Return the number that a Kubernetes quantity such as 500m or 2Gi stands for, or None if it is malformed."""
+    match = _QUANTITY.fullmatch(str(value))
+    if match is None:
+        return None
+    binary = 1024.0 ** ("KMGTPE".index(match[3]) + 1) if match[3] else 1.0
+    exponent = f"e{3 * ('num kMGTPE'.index(match[4]) - 3)}" if match[4] else match[2] or ""
+    return float(match[1] + exponent) * binary

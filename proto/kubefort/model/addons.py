@@ -88,6 +88,7 @@ class AddonArguments(Document, frozen=True):
         install: The names of the add-ons that are new, changed or incomplete. A repair uses only this field.
         remove: The names of the add-ons that are removed, for display.
         remove_pod_network: Whether the pod network may be deleted.
+        core: Whether deleted objects of kube-proxy, CoreDNS or kubeadm's RBAC rules are put back.
         skip_delete_hooks: The names of the add-ons whose releases are uninstalled without their hooks.
     """
 
@@ -97,6 +98,7 @@ class AddonArguments(Document, frozen=True):
     remove: tuple[str, ...] = ()
     remove_pod_network: bool = False
     skip_delete_hooks: tuple[str, ...] = ()
+    core: bool = False
 
 
 def api_versions_of(found: Object) -> list[str]:

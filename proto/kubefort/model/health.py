@@ -61,6 +61,11 @@ class Reason(enum.StrEnum):
     ADDON_FAILED = "AddonNotInstalled"
     ADDON_MODIFIED = "AddonModified"
     NODE_NOT_READY = "NodeNotReady"
+    NODE_CONDITION = "NodeCondition"
+    PODS_EVICTED = "PodsEvicted"
+    PERMISSION_MISSING = "PermissionMissing"
+    API_SERVICE_UNAVAILABLE = "APIServiceUnavailable"
+    WEBHOOK_UNAVAILABLE = "WebhookUnavailable"
     NO_SCHEDULABLE_NODE = "NoSchedulableNode"
     NETWORK_PLUGIN_MISSING = "NetworkPluginMissing"
     POLICY_NOT_ENFORCED = "NetworkPolicyNotEnforced"
@@ -69,6 +74,15 @@ class Reason(enum.StrEnum):
     API_NOT_CHECKED = "APICheckFailed"
     AGENT_TIMEOUT = "AgentNotResponding"
     PENDING = "HealthCheckPending"
+
+    # From the connectivity check.
+    POD_NOT_CREATED = "PodNotCreated"
+    POD_CANNOT_START = "PodCannotStart"
+    POD_UNREACHABLE = "PodUnreachable"
+    NEW_SERVICE_UNREACHABLE = "NewServiceUnreachable"
+    POD_DNS_FAILED = "PodDNSFailed"
+    HOST_PORT_UNREACHABLE = "HostPortUnreachable"
+    CONNECTIVITY_NOT_CHECKED = "ConnectivityNotChecked"
 
     # From the coordinator's checks for the loss of a host, for `kfctl doctor` only.
     DNS_ON_ONE_HOST = "DNSOnOneHost"
@@ -207,8 +221,11 @@ class ClusterHealth(AgentReport, frozen=True):
 
     answered   the number of hosts that checked themselves for this request
     max_age    the results of the other hosts, and of the API, are at most this many seconds old
+    with_pods  the number of nodes whose last connectivity check, `pods_age` seconds ago, is the newest one
     """
 
     problems: tuple[Problem, ...] = ()
     answered: int = 0
     max_age: int = 0
+    with_pods: int = 0
+    pods_age: int = 0

@@ -28,8 +28,8 @@ PhaseStatus = Literal["pending", "running", "done", "failed"]
 OperationStatus = Literal["queued", "running", "succeeded", "failed", "aborted", "paused"]
 
 
-GateName = Literal["nodes", "etcd", "pods", "errors"]
-"""The checks of a gate: nodes and API servers ready, etcd healthy, pod readiness and API error rate no worse."""
+GateName = Literal["nodes", "etcd", "pods", "errors", "connectivity"]
+"""A gate's checks: nodes and API servers ready, etcd healthy; pod readiness, API errors and connectivity no worse."""
 
 
 class GateSettings(Document, frozen=True):

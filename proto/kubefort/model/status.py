@@ -280,6 +280,7 @@ class NodeStatus(AgentReport, frozen=True):
         bgp: None if the host has no BGP peer. It does not affect `healthy`.
         missing_data: The directories whose disks the host waits for.
         shutdown: None unless the host has heard of a shutdown of the cluster in this boot.
+        doubtful_since: The Unix time since which there is a sign that pods do not work on the host, or 0.
     """
 
     observed_generation: int
@@ -306,6 +307,7 @@ class NodeStatus(AgentReport, frozen=True):
     bgp: BgpStatus | None = None
     missing_data: Annotated[tuple[MissingData, ...], Limit(items=16)] = ()
     shutdown: ShutdownStatus | None = None
+    doubtful_since: float = 0.0
 
     def condition(self, name: str) -> Condition | None:
         """Return the named condition, or None."""

@@ -25,3 +25,8 @@ def memfd_create(name: str) -> int:
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that becomes readable when the process exits. Raises OSError."""
     return _checked(_libc.syscall(ctypes.c_long(_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0)))
+
+
+def setns(descriptor: int, kind: int) -> None:
+    """Move the calling thread into a namespace. `kind` is a CLONE_NEW* flag. Raises OSError."""
+    _checked(_libc.setns(descriptor, kind))

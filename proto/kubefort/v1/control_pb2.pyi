@@ -386,7 +386,9 @@ class GetOverviewRequest(_message.Message):
     query: _builtins.bytes
     """HostQuery (kubefort.model.fleet), JSON. Empty selects all hosts."""
     thorough: _builtins.bool
-    """With check_health: ask every host that the query matches, and wait for those that are still checking."""
+    """With check_health: ask every host that the query matches, and wait for those that are still checking.
+    Unless the caller is a viewer, also run a connectivity check, which starts pods.
+    """
     def __init__(
         self,
         *,

@@ -466,16 +466,20 @@ class CheckHealth(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    CONNECTIVITY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Identifies the answer."""
+    connectivity: _builtins.bytes
+    """If set, take part in a connectivity check instead: Request (kubefort.model.connectivity), JSON."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
+        connectivity: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connectivity", b"connectivity", "id", b"id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -488,21 +492,25 @@ class ReportHealthRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
+    CONNECTIVITY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     health: _builtins.bytes
     """HostHealth (kubefort.model.health), JSON."""
     started: _builtins.bool
     """Instead of `health`: the agent has received the request, and is checking."""
+    connectivity: _builtins.bytes
+    """Instead of `health`: Answer (kubefort.model.connectivity), JSON."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         health: _builtins.bytes = ...,
         started: _builtins.bool = ...,
+        connectivity: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["health", b"health", "id", b"id", "started", b"started"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connectivity", b"connectivity", "health", b"health", "id", b"id", "started", b"started"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
