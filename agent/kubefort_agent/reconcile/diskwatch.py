@@ -1,10 +1,11 @@
-"""Check the disk space of kubelet, etcd and containerd every minute, to warn before pods are evicted or etcd fails."""
+"""Check the disks and the memory twice a minute, to warn before pods are evicted or etcd fails."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -15,16 +16,16 @@ from kubefort.model import etcd_copies
 from kubefort.model.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
-from kubefort_agent.host import etcdcopies
+from kubefort_agent.host import etcdcopies, eviction
 from kubefort_agent.host.containerd_config import locations
 from kubefort_agent.reconcile.report import Report
 
-INTERVAL_S = 60.0
-DIRECTORIES = (KUBELET, ETCD_DATA)
+INTERVAL_S = 30.0
 
-MIN_FREE_BYTES, MIN_FREE_INODES = 0.12, 0.07
-"""Fractions of a disk. kubelet removes unused images at 15 % free, so less means that this did not help. It evicts
-pods at 10 % free (nodefs.available) or 5 % free inodes."""
+MARGIN, INODE_MARGIN, MEMORY_MARGIN = 0.05, 0.02, 200 << 20
+"""How long before the kubelet's threshold to warn: fractions of a disk, and bytes."""
+MIN_FREE = 0.05
+"""The fraction that stands in for a threshold where the kubelet has none, as for etcd's disk."""
 
 KEPT_FREE = 0.2
 """The fraction of a disk that optional copies leave free: the kubelet's highest default threshold, and a margin."""
@@ -54,25 +55,39 @@ def spare_bytes(root: Path) -> int | None:
     return int((found.f_bavail - KEPT_FREE * found.f_blocks) * found.f_frsize)
 
 
-def warnings(directories: Iterable[tuple[Path, Disk]]) -> Iterator[Check]:
-    """Yield one warning for each nearly full disk, naming all of the given directories on it."""
-    disks: dict[int, Disk] = {}
-    shared: dict[int, list[str]] = defaultdict(list)
-    for directory, disk in directories:
-        disks[disk.device] = disk
-        shared[disk.device].append(str(directory))
-    for device, disk in disks.items():
-        names = shared[device]
-        if disk.free < MIN_FREE_BYTES * disk.size:
-            free = f"{disk.free >> 20} of {disk.size >> 20} MiB are"
+def warnings(directories: Iterable[tuple[Path, str, Disk]], thresholds: eviction.Thresholds) -> Iterator[Check]:
+    """Yield one warning for each nearly full disk. Each directory has the kubelet's name for its disk, or ""."""
+    shared: dict[int, list[tuple[Path, str, Disk]]] = defaultdict(list)
+    for each in directories:
+        shared[each[2].device].append(each)
+    for together in shared.values():
+        names, disk = [str(each[0]) for each in together], together[0][2]
+        space = eviction.limit(thresholds, [f"{each[1]}.available" for each in together], disk.size)
+        inodes = eviction.limit(thresholds, [f"{each[1]}.inodesFree" for each in together], disk.inodes)
+        if disk.free < (space or MIN_FREE * disk.size) + MARGIN * disk.size:
+            free, limit = f"{disk.free >> 20} of {disk.size >> 20} MiB", f"{int(space) >> 20} MiB" if space else ""
             hint = f"du -xh --max-depth=3 {_mount(names[0])} | sort -h | tail    # list the largest directories"
-        elif disk.free_inodes < MIN_FREE_INODES * disk.inodes:
-            free = f"{disk.free_inodes} of {disk.inodes} inodes are"
+        elif disk.free_inodes < (inodes or MIN_FREE * disk.inodes) + INODE_MARGIN * disk.inodes:
+            free, limit = f"{disk.free_inodes} of {disk.inodes} inodes", f"{inodes:.0f}" if inodes else ""
             hint = f"du -x --inodes --max-depth=3 {_mount(names[0])} | sort -n | tail    # list directories by inodes"
         else:
             continue
-        message = f"only {free} free for {' and '.join(names)}; kubelet will soon evict pods"
-        yield Check("DiskSpace", "warning", message, hint)
+        message = f"only {free} are free for {' and '.join(names)}"
+        yield Check("DiskSpace", "warning", message + (limit and f"; the kubelet evicts pods below {limit}"), hint)
+
+
+def low_memory(meminfo: str, thresholds: eviction.Thresholds) -> tuple[Check, ...]:
+    """Return a warning if little memory is available. Like the kubelet, count the active page cache as used."""
+    sizes = {name: int(size) << 10 for name, size in re.findall(r"^(\S+): +(\d+) kB", meminfo, re.MULTILINE)}
+    total, used = (
+        sizes.get("MemTotal", 0),
+        sum(sizes.get(name, 0) for name in ("Active", "Inactive(anon)", "Unevictable")),
+    )
+    limit = int(eviction.limit(thresholds, ["memory.available"], total))
+    if not total or not limit or total - used >= limit + MEMORY_MARGIN:
+        return ()
+    message = f"only {(total - used) >> 20} of {total >> 20} MiB of memory are available"
+    return (Check("FreeMemory", "warning", f"{message}; the kubelet evicts pods below {limit >> 20} MiB"),)
 
 
 def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
@@ -104,16 +119,13 @@ class DiskWatch:
 
     def check(self) -> None:
         """Check once and report the warnings."""
-        directories = (*DIRECTORIES, Path(locations(self._root).root))
-        places = ((directory, self._root / str(directory).lstrip("/")) for directory in directories)
-        self._report.warn(
-            "disks",
-            tuple(
-                warnings(
-                    (directory, _disk(path_on_host)) for directory, path_on_host in places if path_on_host.is_dir()
-                )
-            ),
-        )
+        directories = {KUBELET: "nodefs", ETCD_DATA: "", Path(locations(self._root).root): "imagefs"}
+        places = ((directory, name, self._root / str(directory).lstrip("/")) for directory, name in directories.items())
+        disks = [(directory, name, _disk(place)) for directory, name, place in places if place.is_dir()]
+        thresholds = eviction.thresholds(self._root)
+        self._report.warn("disks", tuple(warnings(disks, thresholds)))
+        with contextlib.suppress(OSError):
+            self._report.warn("memory", low_memory((self._root / "proc/meminfo").read_text(), thresholds))
         self._report.warn("etcd founder", (_FOUNDER,) if etcd_can_found(self._root) else ())
         kept = etcdcopies.copies(self._root / ETCD_DATA.relative_to("/"))
         self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
