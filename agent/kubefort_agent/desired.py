@@ -29,7 +29,7 @@ from kubefort_agent.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.components.network import routes, virtual_ip
 from kubefort_agent.components.network_managers import network_managers
 from kubefort_agent.components.probes import Probe, probes
-from kubefort_agent.components.runtime import pod_network, runtime
+from kubefort_agent.components.runtime import pod_attachments, pod_network, runtime
 from kubefort_agent.components.self_upgrade import self_upgrade_resources
 from kubefort_agent.components.selinux import labelled
 from kubefort_agent.components.smoke_tests import smoke_tests
@@ -98,6 +98,7 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         ("node", lambda _: _docker_images(versions)),
         ("node", lambda _: iter(smoke_tests(spec, facts.runtime))),
         ("node", _reboot),
+        ("node", lambda context: iter(pod_attachments(context))),  # last, so that a failure holds back nothing
     )
     staged = (resource for stage, make in stages if spec.reaches(stage) for resource in make(context))
     unique = {resource.key: resource for resource in staged}.values()  # Docker and images may be needed twice

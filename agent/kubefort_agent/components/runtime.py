@@ -12,6 +12,7 @@ from kubefort_agent.components.host_files import mirror_logins
 from kubefort_agent.components.kubelet import runtime_endpoint
 from kubefort_agent.host.containerd_merge import CNI_PLUGINS, Needs
 from kubefort_agent.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Resource, Unit
+from kubefort_agent.resources.pod_attachments import BRIDGE, NETWORK, HostPorts, PodBridge
 from kubefort_agent.resources.runtime_state import ContainerdState
 
 CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
@@ -44,9 +45,9 @@ def cni_config(context: Context) -> bytes:
         "ranges": [[{"subnet": cidr}] for cidr in cidrs],
         "routes": [{"dst": "::/0" if ":" in cidr else "0.0.0.0/0"} for cidr in cidrs],
     }
-    bridge = {"type": "bridge", "bridge": "cni0", "isGateway": True, "ipMasq": False, "hairpinMode": True, "ipam": ipam}
+    bridge = {"type": "bridge", "bridge": BRIDGE, "isGateway": True, "ipMasq": False, "hairpinMode": True, "ipam": ipam}
     portmap = {"type": "portmap", "capabilities": {"portMappings": True}}
-    config = {"cniVersion": "0.3.1", "name": "kubefort", "plugins": [bridge, portmap]}
+    config = {"cniVersion": "0.3.1", "name": NETWORK, "plugins": [bridge, portmap]}
     return (json.dumps(config, indent=2) + "\n").encode()
 
 
@@ -68,3 +69,8 @@ def pod_network(context: Context) -> tuple[Resource, ...]:
     if context.spec.cluster.pod_network != "routed" or not context.spec.node.pod_cidrs:
         return ()
     return (File(CNI_CONFIG, cni_config(context)),)
+
+
+def pod_attachments(context: Context) -> tuple[Resource, ...]:
+    """Return what keeps the running pods in a routed pod network."""
+    return (PodBridge(), HostPorts(context.facts.cni_bin_dir)) if context.spec.cluster.pod_network == "routed" else ()

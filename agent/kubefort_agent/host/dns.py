@@ -7,6 +7,7 @@ import ipaddress
 import secrets
 import socket
 import struct
+from collections.abc import Callable
 
 from kubefort.errors import InvalidInput
 
@@ -15,6 +16,9 @@ _A, _AAAA, _INTERNET = 1, 28, 1
 _RESPONSE, _RECURSION_DESIRED = 0x8000, 0x0100
 _HEADER, _RECORD = struct.Struct("!6H"), struct.Struct("!HHIH")
 _ERRORS = {1: "FORMERR", 2: "SERVFAIL", 3: "NXDOMAIN", 4: "NOTIMP", 5: "REFUSED"}
+
+Open = Callable[[int, int], socket.socket]
+"""Creates a socket of an address family and a type."""
 
 
 def query(id: int, name: str, *, ipv6: bool) -> bytes:
@@ -55,9 +59,9 @@ def _skip_name(message: bytes, offset: int) -> int:
     return offset + (2 if message[offset] else 1)
 
 
-def connect(server: str, port: int = PORT) -> socket.socket:
+def connect(server: str, port: int = PORT, create: Open = socket.socket) -> socket.socket:
     """Return a non-blocking UDP socket for `server`. Sends nothing. Raises OSError if there is no route."""
-    udp = socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM)
+    udp = create(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM)
     try:
         udp.setblocking(False)
         udp.connect((server, port))
@@ -67,9 +71,11 @@ def connect(server: str, port: int = PORT) -> socket.socket:
     return udp
 
 
-async def resolve(server: str, name: str, *, ipv6: bool, port: int = PORT) -> tuple[str, ...]:
+async def resolve(
+    server: str, name: str, *, ipv6: bool, port: int = PORT, create: Open = socket.socket
+) -> tuple[str, ...]:
     """Ask `server` once for the addresses of `name`. The caller sets the timeout. Raises OSError or InvalidInput."""
     id, loop = secrets.randbits(16), asyncio.get_running_loop()
-    with connect(server, port) as udp:
+    with connect(server, port, create) as udp:
         await loop.sock_sendall(udp, query(id, name, ipv6=ipv6))
         return addresses(id, await loop.sock_recv(udp, 4096))

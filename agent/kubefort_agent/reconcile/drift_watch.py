@@ -12,6 +12,7 @@ from kubefort_agent.host import netfilter, tunnel, tunnel_filter
 from kubefort_agent.host.filewatch import FileWatch
 from kubefort_agent.host.routes import RouteWatch
 from kubefort_agent.resources import Masquerade, PodRoutes, Resource
+from kubefort_agent.resources.pod_attachments import HostPorts, PodBridge
 
 SETTLE = 1.0
 """Seconds from a change to the check: a package replaces many files, and a restarting unit stops first."""
@@ -77,12 +78,12 @@ class DriftWatcher:
         self._touch(self._keys.get(path, ()))
 
     def _routes_changed(self) -> None:
-        self._touch([resource.key for resource in self._resources if isinstance(resource, PodRoutes)])
+        self._touch([resource.key for resource in self._resources if isinstance(resource, (PodRoutes, PodBridge))])
 
     def _poll_rules(self, before: int | None) -> None:
         generation = netfilter.generation()
         if generation != before:
-            self._touch([resource.key for resource in self._resources if isinstance(resource, Masquerade)])
+            self._touch([each.key for each in self._resources if isinstance(each, (Masquerade, HostPorts))])
             if tunnel.index() and not tunnel_filter.has_rules():
                 self._routes_changed()
         self._rules = asyncio.get_running_loop().call_later(RULES_POLL, self._poll_rules, generation)

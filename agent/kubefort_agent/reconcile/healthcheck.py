@@ -146,17 +146,25 @@ async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[C
 
     A closed port is not a failure: the cluster may run without kube-proxy, and the coordinator checks the pods.
     """
-    if not spec.reaches("node") or runs_proxy(spec) or proxy_mode(spec.cluster) == "none":
+    if not _needs_proxy_pod(spec) or await lacks_proxy(spec):
         return ()
-    address, port = proxy_address(spec.cluster, "healthzBindAddress")
-    try:
-        _, writer = await within(1.0, asyncio.open_connection(address, port))
-        writer.close()
-    except ConnectionRefusedError:
-        return ()
-    except OSError:
-        pass  # the probe finds out more
     (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
     if found.unknown:
         return (Check(Reason.UNKNOWN, "warning", f"{PROXY}: {found.message}"),)
     return () if found.ok else (Check(Reason.PROXY_UNHEALTHY, "error", found.message),)
+
+
+def _needs_proxy_pod(spec: NodeSpec) -> bool:
+    return spec.reaches("node") and not runs_proxy(spec) and proxy_mode(spec.cluster) != "none"
+
+
+async def lacks_proxy(spec: NodeSpec) -> bool:
+    """Return whether the host should have a kube-proxy pod, and its port is closed."""
+    if not _needs_proxy_pod(spec):
+        return False
+    try:
+        _, writer = await within(1.0, asyncio.open_connection(*proxy_address(spec.cluster, "healthzBindAddress")))
+        writer.close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kubefort_agent.components.probes import Probe
 from kubefort_agent.host import Host
-from kubefort_agent.reconcile import healthcheck, tunnelcheck
+from kubefort_agent.reconcile import connectivity, healthcheck, tunnelcheck
 from kubefort_agent.reconcile.diskwatch import spare_bytes
 from kubefort_agent.reconcile.report import Report
 
@@ -52,22 +52,27 @@ class HealthWatch:
 
     async def run(self) -> None:
         """Check periodically until cancelled. The pauses are random, so that the hosts of a fleet do not keep step."""
-        pause = RETRY_S
+        pause, is_doubtful = RETRY_S, False
         while True:
             await asyncio.sleep(random.uniform(0.75, 1.0) * pause)  # noqa: S311 - jitter
             spec, began, before = self._spec(), time.monotonic(), self._found
             if spec is None or not spec.reaches("node"):
                 continue
+            was_doubtful = is_doubtful
             try:
                 runtimes, checks = await healthcheck.check_cheaply(
                     spec, self._probes(spec), before, self._host.root, self._report.grace
                 )
                 checks = (*await self._tunnel(spec), *checks)
+                is_doubtful = await healthcheck.lacks_proxy(spec) or not await connectivity.pods_reach_dns(
+                    self._host, spec
+                )
             except (KubefortError, OSError) as error:  # the agent must keep managing the host
                 runtimes, checks = (), (Check(Reason.CHECK_FAILED, "warning", describe(error)),)
             self._record(spec, began, runtimes, checks)
-            slower = min(2 * pause, CHECK_INTERVAL_S) if before else RETRY_S
-            pause = slower if self._found else CHECK_INTERVAL_S
+            self._report.doubt(is_doubtful=is_doubtful)
+            slower = min(2 * pause, CHECK_INTERVAL_S) if before or was_doubtful else RETRY_S
+            pause = slower if self._found or is_doubtful else CHECK_INTERVAL_S
 
     async def _tunnel(self, spec: NodeSpec) -> tuple[Check, ...]:
         """Its results come first, because they explain failures of cluster DNS."""

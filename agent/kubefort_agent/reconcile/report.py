@@ -65,6 +65,7 @@ class Report:
         self._outcome = Outcome()
         self._checks: tuple[Check, ...] | None = None
         self._health: tuple[Check, ...] | None = None
+        self._doubtful_since = 0.0
         self._conditions: tuple[Condition, ...] = ()
         self._vip: dict[str, object] | None = {}
         self._service_addresses: ServiceAddressStatus | None = None
@@ -151,6 +152,12 @@ class Report:
         """Record what failed in a health check."""
         if failed != self._health:
             self._health = failed
+            self.changed.set()
+
+    def doubt(self, *, is_doubtful: bool) -> None:
+        """Record whether there is a sign that pods do not work here."""
+        if is_doubtful != bool(self._doubtful_since):
+            self._doubtful_since = time.time() if is_doubtful else 0.0
             self.changed.set()
 
     def vip(self, status: dict[str, object] | None) -> None:
@@ -265,6 +272,7 @@ class Report:
             bgp=self._bgp,
             missing_data=self._missing_data,
             shutdown=self._shutdown,
+            doubtful_since=self._doubtful_since,
         )
 
     def summary(self) -> str:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -24,7 +26,7 @@ from kubefort_agent.reconcile.grace import GracePeriods
 
 HTTPS_PORT = 443
 TIMEOUT_S = 4.0
-ATTEMPTS, ATTEMPT_INTERVAL_S = 4, 0.4
+ATTEMPTS, ATTEMPT_INTERVAL_S, LAST_ATTEMPT_S = 4, 0.4, 1.2
 
 
 async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -> tuple[Check, ...]:
@@ -34,7 +36,7 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
         dns.connect(server).close()
     except OSError as error:
         # Pods do not need this route: their packets are translated before they are routed.
-        return (Check(Reason.NO_SERVICE_ROUTE, "warning", f"{server}: {_describe(error)}"),)
+        return (Check(Reason.NO_SERVICE_ROUTE, "warning", f"{server}: {describe_error(error)}"),)
     if cluster.dns == "none":
         return tuple(filter(None, [await _check_api(api, ca_file, grace)]))
     api_check, dns_check, *local_checks = await asyncio.gather(
@@ -55,15 +57,16 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
 
 async def _check_dns(server: str, domain: str, expected: str, grace: GracePeriods) -> Check | None:
     name = f"kubernetes.default.svc.{domain}"
-
-    async def attempt() -> None:
-        found = await dns.resolve(server, name, ipv6=":" in expected, port=dns.PORT)
-        if expected not in found:
-            raise InvalidInput(f"got {', '.join(found[:3]) or 'no address'}, expected {expected}")
-
-    error = await _failure(attempt)
+    error = await failure(lambda: look_up(server, name, expected))
     reason = Reason.DNS_TIMEOUT if isinstance(error, TimeoutError) else Reason.DNS_FAILED
     return _result(reason, f"query for {name} to {host_port(server, dns.PORT)}", error, grace)
+
+
+async def look_up(server: str, name: str, expected: str, create: dns.Open = socket.socket) -> None:
+    """Query once. Raises OSError, or InvalidInput unless the answer has the `expected` address."""
+    found = await dns.resolve(server, name, ipv6=":" in expected, port=dns.PORT, create=create)
+    if expected not in found:
+        raise InvalidInput(f"got {', '.join(found[:3]) or 'no address'}, expected {expected}")
 
 
 async def _check_api(address: str, ca_file: Path, grace: GracePeriods) -> Check | None:
@@ -74,7 +77,7 @@ async def _check_api(address: str, ca_file: Path, grace: GracePeriods) -> Check 
         _, writer = await asyncio.open_connection(address, HTTPS_PORT, ssl=context)
         writer.transport.abort()
 
-    error = await _failure(attempt)
+    error = await failure(attempt)
     return _result(Reason.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
 
 
@@ -82,12 +85,12 @@ def _result(reason: str, subject: str, error: Exception | None, grace: GracePeri
     unknown = grace.is_unknown(subject, ok=error is None, timed_out=isinstance(error, TimeoutError))
     if error is None:
         return None
-    message = f"{subject}: {_describe(error)}"
+    message = f"{subject}: {describe_error(error)}"
     return Check(Reason.UNKNOWN, "warning", message) if unknown else Check(reason, "error", message)
 
 
-async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:
-    """Return None as soon as one attempt succeeds, or else the most specific error.
+async def failure(attempt: Callable[[], Awaitable[None]], seconds: float = 0.0) -> Exception | None:
+    """Return None as soon as one attempt succeeds, or else the most specific error. `seconds` defaults to TIMEOUT_S.
 
     Attempts overlap, so one lost packet or one endpoint that is shutting down does not fail the check.
     """
@@ -95,12 +98,13 @@ async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:
     async def delayed(delay: float) -> Exception | None:
         await asyncio.sleep(delay)
         try:
-            await within(TIMEOUT_S - delay, attempt())
+            await within((seconds or TIMEOUT_S) - delay, attempt())
         except (OSError, InvalidInput) as error:
             return error
         return None
 
-    tasks = [asyncio.create_task(delayed(number * ATTEMPT_INTERVAL_S)) for number in range(ATTEMPTS)]
+    count = max(1, int((seconds - LAST_ATTEMPT_S) / ATTEMPT_INTERVAL_S) + 1) if seconds else ATTEMPTS
+    tasks = [asyncio.create_task(delayed(number * ATTEMPT_INTERVAL_S)) for number in range(count)]
     errors = []
     try:
         for finished in asyncio.as_completed(tasks):
@@ -113,11 +117,12 @@ async def _failure(attempt: Callable[[], Awaitable[None]]) -> Exception | None:
     return min(errors, key=lambda error: isinstance(error, TimeoutError))
 
 
-def _describe(error: Exception) -> str:
+def describe_error(error: Exception, seconds: float = 0.0) -> str:
+    """Put a result of `failure` into words."""
     if isinstance(error, TimeoutError):
-        return f"no response within {TIMEOUT_S:g} s"
+        return f"no response within {seconds or TIMEOUT_S:g} s"
     if isinstance(error, PermissionError):
         return "rejected by a packet filter rule, as kube-proxy does for a Service without ready pods"
-    if isinstance(error, ConnectionError) and error.errno:
+    if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno:
         return os.strerror(error.errno).lower()
     return describe(error)

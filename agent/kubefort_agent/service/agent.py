@@ -26,6 +26,7 @@ from kubefort_agent.host import Host, hold
 from kubefort_agent.host.loglines import Log
 from kubefort_agent.host.routes import AddressWatch
 from kubefort_agent.reconcile.bgpwatch import BgpWatch
+from kubefort_agent.reconcile.connectivity import Connectivity
 from kubefort_agent.reconcile.damagewatch import DamageWatch
 from kubefort_agent.reconcile.diskwatch import DiskWatch
 from kubefort_agent.reconcile.etcdwatch import EtcdWatch
@@ -82,6 +83,7 @@ class Agent:
         self._reconciler = Reconciler(host, self._specs, self._ledger, desired, preflight, self._report)
         self._health = HealthWatch(self._report, lambda: self._specs.spec, desired.probes, host)
         self._shutdown = ClusterShutdown(host, self._report, lambda: self._specs.spec)
+        connectivity = Connectivity(host, self._report.grace)
         self._link = Link(
             lambda: coordinator_address.known(host, self._specs.spec),
             self._identity,
@@ -100,6 +102,7 @@ class Agent:
             lambda names: secret.held(host, names),
             lambda: coordinator_address.announced(host, self._specs.spec),
             self._shutdown.order,
+            lambda request: connectivity.answer(self._require_spec(), request),
         )
         host.source = self._source = CoordinatorClient(self._link.stub, host.path(paths.ARTIFACTS))
         host.current_spec = self._link.current_spec

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import bounds
+from kubefort.model import bounds, connectivity
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.document import decode, encode
@@ -126,6 +126,7 @@ class Link:
         secrets: Returns (name, content) of the named secrets that this host has.
         announced: Looks up further fallback addresses, which takes a request.
         shut_down: Accepts an order in a shutdown of the cluster.
+        connect: Takes part in a connectivity check.
     """
 
     def __init__(
@@ -147,12 +148,14 @@ class Link:
         secrets: Callable[[Iterable[str]], Iterable[tuple[str, bytes]]] = lambda names: (),
         announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None,
         shut_down: Callable[[fleet_pb2.ShutDown], None] = lambda _: None,
+        connect: Callable[[connectivity.Request], Awaitable[connectivity.Answer]] | None = None,
     ) -> None:
         self._addresses, self._identity, self._report = addresses, identity, report
         self._accept, self._held, self._read_log = accept, held, read_log
         self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
         self._health, self._follow, self._routes = health, follow, routes
         self._secrets, self._announced, self._shut_down = secrets, announced, shut_down
+        self._connect = connect
         self._found: tuple[str, ...] = ()
         self._next_lookup = 0.0
         self._routes_applied: int | None = None
@@ -314,6 +317,8 @@ class Link:
                     await stub.ReportChecks(request, timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("cannot report the preflight results", error=str(error))
+        elif message.health.connectivity:
+            await self._take_part(stub, message.health)
         elif message.HasField("health") and self._health is not None:
             try:
                 _, found_now = await asyncio.gather(_acknowledge(stub, message.health.id), self._health())
@@ -323,6 +328,18 @@ class Link:
                     await stub.ReportHealth(result, timeout=TIMEOUT)
             except KubefortError as error:
                 _log.warning("failed to report the result of a health check", error=str(error))
+
+    async def _take_part(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:
+        try:
+            request = decode(asked.connectivity, connectivity.Request, "the request for a connectivity check")
+            found = await self._connect(request) if self._connect else connectivity.Answer()
+            answer = bounds.encode(found, bounds.MAX_ANSWER_BYTES)
+            with translated():
+                await stub.ReportHealth(
+                    fleet_pb2.ReportHealthRequest(id=asked.id, connectivity=answer), timeout=TIMEOUT
+                )
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot take part in a connectivity check", error=str(error))
 
     def _receive_spec(self, document: bytes) -> None:
         self._has_spec = False

@@ -129,7 +129,7 @@ def test_new_artifacts_are_tried_in_their_run_modes() -> None:
 def test_smoke_test_of_a_component_does_not_replace_its_running_binary() -> None:
     before = desired.resources(make_spec(), FACTS)
     after = desired.resources(make_spec(smoke_test=SmokeTestSpec("1", (KUBELET.artifact,))), FACTS)
-    binary, run = after[len(before) :]
-    assert after[: len(before)] == before
+    binary, run = (each for each in after if each not in before)
+    assert tuple(each for each in after if each in before) == before
     assert isinstance(binary, Binary)
     assert run == replace(KUBELET, command=(str(binary.path), "--version"))
