@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.clients.kubernetes import releases
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, NotServed
-from kubefort_coordinator.cluster.addons import content, inventory
+from kubefort_coordinator.cluster.addons import content, core, inventory
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord, ObjectRef
 from kubefort_coordinator.util.text import format_names
@@ -25,7 +25,7 @@ REPAIR = "repair-addons"
 MIN_INTERVAL_S = 25.0
 SECONDS_PER_OBJECT = 1.0
 """The background check runs at most this often, so that its cost does not grow with the add-ons."""
-CHECK_TIMEOUT_S = 10.0
+CHECK_TIMEOUT_S, CORE_TIMEOUT_S = 10.0, 5.0
 RETRY_AFTER_S = 300.0
 MAX_REPAIRS = 3
 """Within RETRY_AFTER_S. If something keeps deleting an object, repairs do not help."""
@@ -65,6 +65,15 @@ async def refresh(coordinator: Coordinator) -> None:
             await within(CHECK_TIMEOUT_S, check(coordinator, coordinator.kubernetes()))
 
 
+async def refresh_all(coordinator: Coordinator) -> None:
+    """Like `refresh`, and also for Kubefort's own objects."""
+    record = coordinator.records.cluster()
+    with contextlib.suppress(KubefortError, TimeoutError):
+        if record is not None and record.bootstrapped:
+            await within(CORE_TIMEOUT_S, core.check(coordinator, coordinator.kubernetes()))
+    await refresh(coordinator)
+
+
 async def compare(api: KubernetesClient, record: AddonRecord) -> Drift:
     """Compare an installed add-on with the cluster. Raises the client's errors."""
     name = f"add-on {record.name}"
@@ -102,7 +111,7 @@ async def repairable(coordinator: Coordinator, api: KubernetesClient, addon: Add
     """Return the deleted objects that may be recreated without asking. Raises the client's errors.
 
     That is none if data went with one of them: an empty volume or namespace would hide the loss, and be in the way
-    of a restore.
+    of a restore. Permissions are left out.
     """
     missing = await only_missing(coordinator, api, addon) or ()
     if any(map(inventory.holds_data, missing)) or content.record_of(coordinator, addon).from_backup:
@@ -115,7 +124,7 @@ async def repairable(coordinator: Coordinator, api: KubernetesClient, addon: Add
             await api.is_namespaced(ref.api_version, ref.kind)
     except NotServed:
         return ()
-    return missing
+    return tuple(ref for ref in missing if not inventory.grants(ref))
 
 
 def pending(coordinator: Coordinator, addon: Addon) -> str:
@@ -149,7 +158,8 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
     """Return the arguments to recreate deleted objects. What a person or a restore changed is left to `kfctl apply`."""
     records = coordinator.records.addons()
     interval = max(MIN_INTERVAL_S, SECONDS_PER_OBJECT * sum(len(each.objects) for each in records))
-    if not records or coordinator.timers.elapsed("addon-check", "") < interval:
+    lacks_core = bool(core.repairable(coordinator))  # from the health checks
+    if not lacks_core and (not records or coordinator.timers.elapsed("addon-check", "") < interval):
         return None
     states = [each.state for each in coordinator.records.operations()]
     recent = [each for each in states if each.kind == REPAIR and 0 <= coordinator.clock() - each.ended < RETRY_AFTER_S]
@@ -169,4 +179,4 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
             names = [each.name for each in drifted if await repairable(coordinator, api, each)]
     except TimeoutError:
         return None
-    return AddonArguments(install=tuple(names)) if names else None
+    return AddonArguments(install=tuple(names), core=lacks_core) if names or lacks_core else None

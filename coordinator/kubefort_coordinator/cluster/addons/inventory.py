@@ -42,6 +42,11 @@ def holds_data(ref: ObjectRef) -> bool:
     return ref.identity[:2] in _DATA
 
 
+def grants(ref: ObjectRef) -> bool:
+    """Return whether creating the object gives permissions. Owners delete such objects on purpose."""
+    return ref.identity[0] == "rbac.authorization.k8s.io" or ref.identity[:2] == ("", "ServiceAccount")
+
+
 def digest_annotation(name: str) -> str:
     """Return the annotation with the digest of the manifests that last wrote an object."""
     return f"addons.kubefort.io/{name}"

@@ -21,7 +21,7 @@ from kubefort.model.operation import (
 from kubefort.model.reboot import drain_settings
 
 from kubefort_coordinator.cluster import cordon
-from kubefort_coordinator.cluster.addons import drift
+from kubefort_coordinator.cluster.addons import core, drift
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.planner import Planner, Steps
 from kubefort_coordinator.operations.addresses import set_address
@@ -70,7 +70,9 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
         found = changes(cluster, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
     wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
-    lines, step = addons.changes(coordinator, wanted)
+    after = msgspec.structs.replace(loader.overlay(cluster, file, named), endpoint=cluster.endpoint)
+    kept = core.wanted(coordinator, after) if coordinator.core.missing else {}
+    lines, step = addons.changes(coordinator, wanted, [ref for ref in coordinator.core.missing if ref in kept])
     step = msgspec.structs.replace(
         step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
     )
@@ -150,5 +152,5 @@ PLANNER = Planner(
     identity=_identity,
     predictable=True,
     live_warnings=_schedule_warnings,
-    precheck=drift.refresh,
+    precheck=drift.refresh_all,
 )

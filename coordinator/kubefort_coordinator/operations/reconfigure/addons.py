@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kubefort.config.addons import problems
 from kubefort.errors import InvalidInput
 from kubefort.model.addons import Addon, AddonArguments
@@ -15,12 +17,19 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.addons import PruneAddons, RepairAddon, install_phases
+from kubefort_coordinator.phases.objects import PutBackObjects
+from kubefort_coordinator.state.records.addons import ObjectRef
 
 _FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
 
 
-def changes(coordinator: Coordinator, new: Cluster) -> tuple[list[str], AddonArguments]:
-    """Return the differences between the installed add-ons and those of `new`, and the arguments that remove them."""
+def changes(
+    coordinator: Coordinator, new: Cluster, missing: Sequence[ObjectRef] = ()
+) -> tuple[list[str], AddonArguments]:
+    """Return the differences between the installed add-ons and those of `new`, and the arguments that remove them.
+
+    `missing` are those of Kubefort's own objects that are to be put back.
+    """
     before = coordinator.records.require_cluster().cluster.all_addons
     old, lines, install = {each.name: each for each in before}, [], []
     for addon in new.all_addons:
@@ -36,7 +45,8 @@ def changes(coordinator: Coordinator, new: Cluster) -> tuple[list[str], AddonArg
     lines += [f"addons.{each.name}: remove its earlier installation" for each in gone if each.name in names]
     if [name for name in old if name in names] != [name for name in names if name in old]:
         lines.append(f"addons: change the order to {', '.join(names)}")
-    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove)
+    lines += [f"{ref}: put back" for ref in missing]
+    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, core=bool(missing))
 
 
 def _change(old: Addon | None, new: Addon) -> str:
@@ -91,13 +101,17 @@ def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase,
         remove_pod_network=arguments.remove_pod_network,
         skip_delete_hooks=arguments.skip_delete_hooks,
     )
-    return (*install_phases(installed), prune)
+    return (*([PutBackObjects(permissions=True)] if arguments.core else []), *install_phases(installed), prune)
+
+
+def _names(arguments: AddonArguments) -> str:
+    return ", ".join((*(["built-in objects"] if arguments.core else []), *arguments.install, *arguments.remove))
 
 
 OPERATION_TYPE = OperationType(
     name="addons",
     arguments=AddonArguments,
-    title=lambda arguments: f"Change add-ons: {', '.join(arguments.install + arguments.remove) or 'settings'}",
+    title=lambda arguments: f"Change add-ons: {_names(arguments) or 'settings'}",
     hosts=lambda _: (),
     phases=_phases,
     check=_check,
@@ -108,8 +122,11 @@ OPERATION_TYPE = OperationType(
 REPAIR = OperationType(
     name=drift.REPAIR,
     arguments=AddonArguments,
-    title=lambda arguments: f"Repair add-ons: {', '.join(arguments.install)}",
+    title=lambda arguments: f"Repair add-ons: {_names(arguments)}",
     hosts=lambda _: (),
-    phases=lambda arguments, _: tuple(RepairAddon(addon=name) for name in arguments.install),
+    phases=lambda arguments, _: (
+        *([PutBackObjects()] if arguments.core else []),
+        *(RepairAddon(addon=name) for name in arguments.install),
+    ),
     preemptible=lambda running, coordinator: True,
 )
