@@ -80,7 +80,7 @@ def rollout_options(function: Command) -> Command:
         default="",
         metavar="NAME,...",
         help="Health checks to skip between hosts: nodes (all Ready), etcd (all members healthy), pods "
-        "(workloads ready), errors (API server error rate).",
+        "(workloads ready), errors (API server error rate), connectivity (new pods work as before).",
     )
     @click.option(
         "--gate-command",

@@ -60,6 +60,7 @@ async def release(coordinator: Coordinator, name: str) -> None:
     host = coordinator.records.host(name)
     coordinator.timers.reset("service-addresses", name)
     coordinator.timers.reset("drain", name)
+    coordinator.timers.reset("pods-work", name)
     if host is None or host.cordon is None:
         return
     if uncordon := not host.cordon.was_cordoned and not host.cordon.keep:
@@ -181,7 +182,9 @@ def _left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
 
 
 def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
-    """Return whether a stopped reboot left the host down or unhealthy. Its node can be Ready for 50 s nevertheless."""
+    """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
+    if host.cordon and host.cordon.needs and not coordinator.connectivity.passes(host.name, host.cordon.needs):
+        return True
     if host.reboot.step in ("pending", "done"):
         return False
     session = coordinator.sessions.session(host.name)

@@ -50,7 +50,7 @@ async def _set_cordoned(coordinator: Coordinator, name: str, unschedulable: bool
     cordon = coordinator.records.require_host(name).cordon
     if cordon is not None:
         coordinator.publisher.update_host(
-            name, cordon=msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False)
+            name, cordon=msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False, needs=())
         )
     if not await cordons.set_unschedulable(coordinator, name, unschedulable):
         raise Refused(f"node {name} not found", "run `kubectl get nodes` to list the nodes")

@@ -17,6 +17,8 @@ Its OperationType also uses `resolve`, `check`, `warnings` and `ended` from here
 decorator `rollout_options`. `resolve` fixes the hosts and their order, and the journal keeps them, so a resumed
 operation has the same phases.
 
+If a step can affect pods, a connectivity check before and after it decides whether its hosts return to service.
+
 A gate must never block a repair. By default, a rollout therefore starts on any cluster, and its gates only require that
 the cluster is no worse than at the start. Planned maintenance passes `require_healthy` instead.
 """

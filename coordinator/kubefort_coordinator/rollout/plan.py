@@ -12,7 +12,7 @@ from typing import TypeVar, get_args
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
-from kubefort.kubeadm.names import BALANCERS
+from kubefort.kubeadm.names import BALANCERS, PROXY
 from kubefort.kubeadm.run_modes import VIP
 from kubefort.model import bgp, windows
 from kubefort.model.cluster import CONTROL_PLANE
@@ -23,6 +23,7 @@ from kubefort_coordinator.cluster.rollout_order import in_journalled_order, roll
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.phases.shift_traffic import shift_traffic_phases
+from kubefort_coordinator.rollout.connectivity import CheckConnectivity, RecordConnectivity
 from kubefort_coordinator.rollout.gate import CheckCluster, HealthGate, RecordProblems
 from kubefort_coordinator.util.text import format_names
 
@@ -33,6 +34,8 @@ GATE = HealthGate.name
 
 SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP, bgp.COMPONENT})
 """Components whose restart on a control-plane host interrupts the API clients of that host."""
+_UNDER_PODS = frozenset({"kubelet", "containerd", PROXY})
+"""Components on which the pods of a host depend."""
 
 
 def phases(
@@ -42,6 +45,7 @@ def phases(
     *,
     order: Sequence[Batch] | None = None,
     restarts: Collection[str] = SERVING,
+    affects_pods: bool = False,
     require_healthy: bool = False,
     done: Callable[[str], bool] = lambda name: False,
     uncordon: bool = False,
@@ -55,6 +59,7 @@ def phases(
         step: Returns the phases that change a batch. If there are none, the batch is left out.
         order: The batches, if not those of `options.hosts`. For a subset, pass `batches(options, coordinator, hosts)`.
         restarts: The components that the step restarts. Traffic is shifted only if one of them serves the API.
+        affects_pods: Check each batch's connectivity, even if `restarts` has no component on which pods depend.
         require_healthy: Start only on a healthy cluster, and check it again before the first batch and on a resume.
         done: Returns whether a host has the change by now, so that it needs no gate and no traffic shift.
         uncordon: See HealthGate.
@@ -68,6 +73,7 @@ def phases(
     *gates, last = _gate_settings(options, changed)
     found: list[Phase] = [(CheckCluster if require_healthy else RecordProblems)(ignored=options.gate.ignored), *before]
     previous: Batch = ()
+    checks_pods = (affects_pods or _UNDER_PODS.intersection(restarts)) and "connectivity" not in options.gate.ignored
     for batch, gate in zip(changed, gates, strict=True):
         if batch[0] not in planes:
             found, before_workers = [*found, *before_workers], ()
@@ -79,9 +85,11 @@ def phases(
         elif gate.windows or gate.command:  # nothing has changed yet, so only the operator's own conditions apply
             own = msgspec.structs.replace(gate, settle_s=0.0, ignored=get_args(GateName))
             found.append(HealthGate("", batch, own, tolerant=True, done=done))
+        found += [RecordConnectivity(hosts=batch, done=done)] if checks_pods else []
         if batch[0] in planes and SERVING.intersection(restarts):
             found += shift_traffic_phases(coordinator, batch[0], done)
         found += steps[batch]
+        found += [CheckConnectivity(hosts=batch, settings=options.gate)] if checks_pods else []
         previous = batch
     return (*found, *before_workers, *after, HealthGate(settings=last, previous=previous, tolerant=not require_healthy))
 

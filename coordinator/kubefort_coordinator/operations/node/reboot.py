@@ -32,6 +32,7 @@ from kubefort_coordinator.desired.render import running_version
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.phases import drain
+from kubefort_coordinator.rollout.connectivity import return_to_service
 from kubefort_coordinator.state.records import OperationRecord, RebootState
 from kubefort_coordinator.util.text import first_lines, format_names
 
@@ -44,6 +45,7 @@ def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase,
         arguments,
         coordinator,
         lambda batch: [RebootNodes(hosts=batch, arguments=arguments)],
+        affects_pods=True,
         require_healthy=True,
         done=lambda name: coordinator.records.require_host(name).reboot.step == "done",
         uncordon=True,
@@ -259,7 +261,8 @@ class RebootNodes(BatchPhase):
         status = _status(coordinator, name)
         if wait or status is None or status.reboot_required is None:
             return self._limited(coordinator, name, wait or f"the agent on {name} to report")
-        await cordon.release(coordinator, name)
+        if wait := await return_to_service(coordinator, name):
+            return wait
         unresolved = tuple(each for each in status.reboot_required if state.boot_id or each in state.unresolved)
         return _save(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
 

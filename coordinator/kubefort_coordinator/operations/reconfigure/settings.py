@@ -112,7 +112,13 @@ def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: lis
 
     order = rollout.batches(arguments, coordinator, filter(changes, hosts))
     return rollout.phases(
-        arguments, coordinator, step, order=order, restarts=_affected(arguments), done=restarts_nothing
+        arguments,
+        coordinator,
+        step,
+        order=order,
+        restarts=_affected(arguments),
+        affects_pods=bool(kubelets),
+        done=restarts_nothing,
     )
 
 

@@ -57,6 +57,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         arguments,
         coordinator,
         lambda batch: [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=ignored)],
+        affects_pods=True,
         require_healthy=True,
         done=partial(coordinator.hosts.has_version, version=version),
         before=(

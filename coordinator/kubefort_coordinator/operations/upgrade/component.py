@@ -28,6 +28,7 @@ from kubefort_coordinator.operations.upgrade.smoke_test_phases import TryArtifac
 from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.phases.snapshots import SaveSnapshot, replication_phases
+from kubefort_coordinator.rollout.connectivity import return_to_service
 from kubefort_coordinator.state.records import HealthBaseline, HostRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.state.retention import BEFORE_UPGRADE
@@ -222,8 +223,7 @@ class UpgradeComponent(ChangeHosts):
         return await stable(coordinator, name, version)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
-        await cordon.release(coordinator, name)
-        return ""
+        return await return_to_service(coordinator, name)
 
     def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
         if not is_override(self.component, self.version):

@@ -15,7 +15,7 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
-from kubefort_coordinator.cluster import cordon, preflight, unchecked
+from kubefort_coordinator.cluster import preflight, unchecked
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.render import labelled_node_of, version_of
@@ -24,6 +24,7 @@ from kubefort_coordinator.engine.phase import Outcome, Pause, Wait, Withdrawn, w
 from kubefort_coordinator.operations.upgrade.smoke_test_phases import require_usable
 from kubefort_coordinator.phases import drain
 from kubefort_coordinator.phases.change import ChangeHosts
+from kubefort_coordinator.rollout.connectivity import return_to_service
 from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
@@ -124,8 +125,7 @@ class UpgradeNodes(ChangeHosts):
         if not coordinator.hosts.has_version(name, self.version):
             await label_node(coordinator, name, self.version)
             coordinator.publisher.update_host(name, node_upgrade=NodeUpgradeState(self.version, "node", done=True))
-        await cordon.release(coordinator, name)
-        return ""
+        return await return_to_service(coordinator, name)
 
     def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
         if host.role != CONTROL_PLANE:

@@ -21,7 +21,7 @@ from kubefort.model.spec import minor_of
 
 from kubefort_coordinator import rollout
 from kubefort_coordinator.artifacts.flag_names import require_known_flags
-from kubefort_coordinator.cluster import cordon, etcd_members
+from kubefort_coordinator.cluster import etcd_members
 from kubefort_coordinator.cluster.health import host_health
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.desired.load_balancers import require_image
@@ -38,6 +38,7 @@ from kubefort_coordinator.operations.upgrade.node_phases import has_switched, la
 from kubefort_coordinator.phases.change import ChangeHosts
 from kubefort_coordinator.phases.drain import drain_host
 from kubefort_coordinator.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.rollout.connectivity import return_to_service
 from kubefort_coordinator.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.state.records.changes import HostChanges
 from kubefort_coordinator.util.text import format_names
@@ -53,6 +54,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         coordinator,
         lambda batch: [RollBackNodes(hosts=batch, version=version, settings=arguments.drain)],
         order=[*plan.workers, *((host,) for host in plan.control_planes)],
+        affects_pods=True,
         before=(DistributePreviousArtifacts(version=version), *cluster_wide),
     )
     return (*reverse, CompleteUpgrade())
@@ -201,8 +203,7 @@ class RollBackNodes(ChangeHosts):
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         await label_node(coordinator, name, self.version)
-        await cordon.release(coordinator, name)
-        return ""
+        return await return_to_service(coordinator, name)
 
     async def _drain(self, coordinator: Coordinator, name: str) -> str:
         """Drain the host, unless its own API server is down: its kubelet would not see the evictions."""

@@ -134,7 +134,7 @@ def test_every_condition_can_be_ignored_by_name() -> None:
 
     from kubefort.model.operation import GateName
 
-    assert {*get_args(GateName)} == {*health_gates.CONDITIONS, "errors"}
+    assert {*get_args(GateName)} == {*health_gates.CONDITIONS, "errors", "connectivity"}
 
 
 async def test_gate_command_blocks_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:

@@ -30,7 +30,11 @@ def outline(phases: tuple[Phase, ...]) -> str:
     ("more", "expected"),
     [
         ({}, "record-health hand-over-vip cp2 gate hand-over-vip cp1 gate w1 gate"),
-        ({"restarts": ["kubelet"]}, "record-health cp2 gate cp1 gate w1 gate"),
+        ({"restarts": ["kube-scheduler"]}, "record-health cp2 gate cp1 gate w1 gate"),
+        (
+            {"restarts": ["kubelet"], "idle": ("cp2", "cp1")},
+            "record-health record-connectivity w1 check-connectivity gate",
+        ),
         ({"restarts": [], "require_healthy": True}, "check-cluster gate cp2 gate cp1 gate w1 gate"),
         ({"idle": ("cp2", "cp1")}, "record-health w1 gate"),
         ({"idle": OPTIONS.hosts}, ""),
@@ -47,4 +51,5 @@ async def test_resuming_a_repair_does_not_repeat_the_gate_of_the_broken_host(fle
 async def test_only_the_window_holds_back_the_first_host_of_a_repair(fleet: Fleet) -> None:
     gate = plan(fleet, RolloutOptions(hosts=("w1",), gate=GateSettings(windows=("22:00-04:00",))))[1]
     assert isinstance(gate, HealthGate)
-    assert (gate.settings.windows, {*gate.settings.ignored}) == (("22:00-04:00",), {"nodes", "etcd", "pods", "errors"})
+    assert gate.settings.windows == ("22:00-04:00",)
+    assert {*gate.settings.ignored} == {"nodes", "etcd", "pods", "errors", "connectivity"}

@@ -82,7 +82,8 @@ async def test_restarting_a_worker_kubelet_needs_no_quorum(running: Running) -> 
     await running.bootstrap()
     running.fakes.etcd.sick.add("https://192.0.2.2:2379")
     ended = await running.end((await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))).id)
-    assert (ended.status, [phase.name for phase in ended.phases]) == ("succeeded", ["record-health", "restart", "gate"])
+    phases = ["record-health", "record-connectivity", "restart", "check-connectivity", "gate"]
+    assert (ended.status, [phase.name for phase in ended.phases]) == ("succeeded", phases)
 
 
 async def test_no_gate_blocks_the_restart_of_a_sick_etcd_member(running: Running) -> None:

@@ -62,7 +62,8 @@ async def test_workers_change_in_a_batch_of_which_only_the_failed_one_is_reverte
     async with reporting(running.world):
         state = await apply(running, {"maxPods": 50}, max_unavailable="100%")
     names = [each.name for each in state.phases]
-    assert names[:6] == ["record-health", "reconfigure", "gate", "reconfigure", "gate", "record-settings"]
+    batch = ["record-connectivity", "reconfigure", "check-connectivity", "gate"]
+    assert names[:10] == ["record-health", *batch, *batch, "record-settings"]
     assert (state.status, LAST_LINE in state.error, max_pods(running)) == ("paused", True, [50, None, 50])
 
 

@@ -156,7 +156,8 @@ async def test_only_the_failed_worker_of_a_batch_is_reverted(running: Running) -
     running.world.host_named("w-1").fault = crashing("kubelet", runs(NEW))
     state = await upgrade(running, options(names, max_unavailable="2"))
     assert state.status == "paused"
-    assert ([runs(NEW)(spec(running, name)) for name in names], cordoned(running)) == ([True, False, True], set())
+    assert [runs(NEW)(spec(running, name)) for name in names] == [True, False, True]
+    await running.world.until(lambda: not cordoned(running))
     assert running.world.server.runner.abort(state.id).status == "aborted"
     assert (await upgrade(running, options(names, version=OLD, rollback=True))).status == "succeeded"
     assert all(runs(OLD)(spec(running, name)) for name in names)

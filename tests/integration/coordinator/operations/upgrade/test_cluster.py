@@ -73,9 +73,8 @@ async def test_hosts_are_upgraded_one_at_a_time_behind_gates(running: Running) -
     await upgrade(running, options())
     phases = running.world.coordinator.records.operations()[-1].state.phases
     hosts = [(phase.name, phase.host) for phase in phases if phase.host]
-    order = ["gate", "upgrade-nodes"]
-    planes = [(name, host) for host in PLANES for name in order]
-    assert hosts == [*planes, *((name, host) for host in ("w-1", "w-2") for name in ("gate", "upgrade-nodes"))]
+    order = ["gate", "record-connectivity", "upgrade-nodes", "check-connectivity"]
+    assert hosts == [(name, host) for host in (*PLANES, "w-1", "w-2") for name in order]
     ends = [phase.ended for phase in phases]
     assert ends == sorted(ends)
 
@@ -192,7 +191,8 @@ async def test_workers_are_upgraded_in_batches(running: Running) -> None:
         f"Drain and upgrade w-1, w-2 to {NEW}"
     ]
     batches = [(phase.name, phase.batch) for phase in state.phases if phase.batch]
-    assert batches == [("gate", ("w-1", "w-2")), ("upgrade-nodes", ("w-1", "w-2"))]
+    order = ["gate", "record-connectivity", "upgrade-nodes", "check-connectivity"]
+    assert batches == [(name, ("w-1", "w-2")) for name in order]
     assert running.world.coordinator.records.require_cluster().upgrade is None
 
 
