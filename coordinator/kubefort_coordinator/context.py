@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model import connectivity
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import StoreKind, VirtualIP
 from kubefort.model.health import HostHealth, Life, Problem
@@ -22,6 +23,8 @@ from kubefort.v1.fleet_pb2 import ProbeHost
 
 from kubefort_coordinator.agents.absence import Absence
 from kubefort_coordinator.agents.budgets import HostBudgets
+from kubefort_coordinator.agents.connectivity_results import ConnectivityResults
+from kubefort_coordinator.agents.core_objects import CoreObjects
 from kubefort_coordinator.agents.log_relay import LogRelay
 from kubefort_coordinator.agents.node_sample import NodeSample
 from kubefort_coordinator.agents.pacing import Pacing
@@ -112,6 +115,10 @@ class Coordinator:
         self.fence_refusals: dict[str, Refusal] = {}  # by missing host; see controllers/power.py
         self.downloads = DownloadQueue()
         self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
+        self.core = CoreObjects()
+        self.api_problems: Sequence[Problem] = ()  # see controllers/applications.py
+        self.pressured_nodes: set[str] = set()  # see controllers/deleted_nodes.py
+        self.connectivity = ConnectivityResults()
         self.power_readings: dict[str, tuple[Bmc, PowerReading]] = {}  # by host; see cluster/power.py
         self.bmc_locks: defaultdict[tuple[str, int], asyncio.Lock] = defaultdict(asyncio.Lock)
         self.bmc_reads = asyncio.Semaphore(16)  # each is a process of about 40 MB
@@ -121,6 +128,7 @@ class Coordinator:
             self.publisher.notifier
         )
         self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
+        self.pod_checks: RemoteChecks[connectivity.Request, connectivity.Answer] = RemoteChecks(self.publisher.notifier)
         self.probes: RemoteChecks[ProbeHost, tuple[Life, str]] = RemoteChecks(self.publisher.notifier)
         self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
             self.publisher.notifier

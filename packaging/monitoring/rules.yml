@@ -206,6 +206,18 @@ groups:
           summary: "{{ $labels.host }} fails a check of kfctl status."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubeforthostfailing
 
+      - alert: KubefortApplicationsFailing
+        expr: |
+          group by (job, reason) (
+            kubefort_problem{severity="error", reason=~"Pod.*|NewServiceUnreachable|HostPortUnreachable|NodeCondition|Addon.*|PermissionMissing|WebhookUnavailable|APIServiceUnavailable"}
+          )
+        for: 30s
+        keep_firing_for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Applications do not work as they should: {{ $labels.reason }}."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortapplicationsfailing
+
       - alert: KubefortManyHostsDegraded
         expr: job:kubefort_problem:count{problem!="down"} > 10
         for: 5m

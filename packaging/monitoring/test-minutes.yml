@@ -337,3 +337,14 @@ tests:
     promql_expr_test:
       - {expr: *firing , eval_time: 9m, exp_samples: []}
       - {expr: *firing , eval_time: 11m, exp_samples: [{labels: '{alertname="KubefortHostFailing"}', value: 1}]}
+
+  - name: Pods are cut off, which matters more than what could not be checked
+    interval: 30s
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x10}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x10}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="PodsEvicted",severity="warning"}', values: 1x10}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="PodUnreachable",severity="error"}', values: _x4 1x6}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 2m, exp_samples: []}
+      - {expr: *firing , eval_time: 3m, exp_samples: [{labels: '{alertname="KubefortApplicationsFailing"}', value: 1}]}

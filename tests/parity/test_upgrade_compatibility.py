@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from kubefort_coordinator.clients.kubernetes import apis, metrics, workloads
-from kubefort_coordinator.cluster.health import addons
+from kubefort_coordinator.cluster.health import addons, nodes
 
 from tests.lab.artifacts import CURRENT, OLDEST
 from tests.support.parity.api_server import ApiServer, api_server
@@ -96,9 +96,9 @@ async def test_health_check_reads_many_nodes_and_pods_as_tables(
     await api.request("PATCH", path, {"status": {"containerStatuses": [container]}}, merge)
 
     async def reported() -> None:
-        (nodes,) = await addons.check_nodes(api, [*states, "missing"], states)
-        assert nodes.hosts == ("broken", "lost", "new", "missing")
-        assert "because broken" in nodes.detail
+        (not_ready,) = await nodes.check_nodes(api, [*states, "missing"], states)
+        assert not_ready.hosts == ("broken", "lost", "new", "missing")
+        assert "because broken" in not_ready.detail
         problem = (await addons.check(api, addons.Addon("DaemonSet", NAMESPACE, "table"))).problem
         assert problem is not None
         assert (problem.reason, "table-11" in problem.detail) == ("AddonCannotStart", True)

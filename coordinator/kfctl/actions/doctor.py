@@ -14,7 +14,7 @@ from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S, clock_ahead
 from kubefort.model.fleet import NO_HOSTS, HostQuery
-from kubefort.model.health import Problem, Reason
+from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.overview import Overview
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
@@ -32,7 +32,7 @@ from kfctl.local import damaged_files
 from kfctl.local.enrolment import check_valid, lost_address, stored_spec
 from kfctl.output.status import coverage
 
-ELECTION_WAIT_S = 5.0
+ELECTION_WAIT_S, JUST_NOW_S = 5.0, 25
 _UNITS = ("kubefort-coordinator.service", "kubefort-agent.service", "kubefort-vip.service")
 _PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
@@ -53,11 +53,14 @@ async def examine(
                 found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
     except KubefortError as error:
         found = await _without_coordinator(error)
-        found += (*(local_missing_data() or await _components()), *await _own_address())
+        has_quorum = not any(each.reason == Reason.ETCD_QUORUM_LOST for each in found)
+        found += (*(local_missing_data() or await _components(has_quorum=has_quorum)), *await _own_address())
     else:
         require_found(overview)
         if overview.health and overview.health.max_age and not quiet:
             click.echo(f"Checked {coverage(overview.health)}.", err=True)
+        if overview.health and overview.cluster and not quiet:
+            click.echo(_with_pods(overview.health), err=True)
     local = await examine_host(config)
     damage = [each for each in local if each.reason == Reason.FILE_DAMAGED]  # it may be the cause of all others
     return (*damage, *found, *(each for each in local if each not in damage))
@@ -71,6 +74,14 @@ async def examine_host(config: Path, *, components: bool = False) -> tuple[Probl
     return (*damage, *found, *await _services(), *_host_certificate(), *_operator_certificate(config))
 
 
+def _with_pods(health: ClusterHealth) -> str:
+    """Say how fresh the connectivity check is. A viewer, or a caller who asks too often, gets the last one."""
+    if not health.with_pods:
+        return "Connectivity was not checked with pods."
+    when = f"{duration(health.pods_age)} ago" if health.pods_age > JUST_NOW_S else "just now"
+    return f"Checked connectivity with pods on {health.with_pods} node(s) {when}."
+
+
 def _own_clock(overview: Overview, asked: float, answered: float) -> list[Problem]:
     """Compare this machine's clock with a time on which hosts and the coordinator agree: they may all be wrong."""
     ahead = overview.time - min(max(overview.time, asked), answered)
@@ -82,19 +93,23 @@ def _own_clock(overview: Overview, asked: float, answered: float) -> list[Proble
     return [Problem(Reason.CLOCK_SKEW, what, "", command, severity="warning")]
 
 
-async def _components() -> list[Problem]:
-    """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator."""
+async def _components(*, has_quorum: bool = True) -> list[Problem]:
+    """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator.
+
+    Without a quorum, no API server is healthy, and no etcd member can be rebuilt.
+    """
     try:
         spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
         result = await run("kubefort-agent", "health", check=False, timeout=30)
         conditions = document.decode(result.stdout, tuple[Condition, ...], "the output of `kubefort-agent health`")
     except (KubefortError, OSError):
         return []  # not a member, not root, or no agent: other findings report that
-    return [
-        unhealthy(spec.node.name, each, run_modes(spec).get(each.name, ""), 0.0, connected=False)
+    found = (
+        unhealthy(spec.node.name, each, run_modes(spec).get(each.name, ""), 0.0, connected=False, has_quorum=has_quorum)
         for each in conditions
         if not each.ok
-    ]
+    )
+    return [each for each in found if has_quorum or each.subject != "kube-apiserver"]
 
 
 async def _without_coordinator(error: KubefortError) -> list[Problem]:

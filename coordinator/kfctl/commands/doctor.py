@@ -20,6 +20,9 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     For each problem, the output shows the cause and the command to run next. If the coordinator is unreachable, the
     command checks the local host instead. It does not repair anything.
 
+    To try what an application does, the command starts a pod on up to 12 of the selected nodes, and a Service, in the
+    namespace kubefort-check. It deletes them again. A viewer gets the last result instead.
+
     The control-plane hosts and the selected workers (default: all) check themselves now. The findings always cover the
     whole cluster: other workers are judged by their own last check, which is about a minute old. The BMCs of
     the selected hosts are read too, for at most 15 seconds.

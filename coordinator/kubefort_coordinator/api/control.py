@@ -15,7 +15,7 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
 from kubefort.model import cluster_shutdown, document, support
-from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
+from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S, includes
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
@@ -27,7 +27,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
-from kubefort_coordinator.api.authorization import CALLER
+from kubefort_coordinator.api.authorization import CALLER, role_of
 from kubefort_coordinator.api.overview import Overviews
 from kubefort_coordinator.cluster import (
     backup_coverage,
@@ -131,7 +131,8 @@ class Control(ControlServiceServicer):
             yield wire.ShutDownClusterResponse(operation=document.encode(state))
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
-        return await self._overviews.respond(request)
+        role = role_of(CALLER.get(), self._coordinator.records)
+        return await self._overviews.respond(request, may_start_pods=includes(role, "operator"))
 
     def overview(self) -> Overview:
         """Return the state of the cluster as one document."""

@@ -13,7 +13,7 @@ import kubefort
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model import bounds, document, reasons
+from kubefort.model import bounds, connectivity, document, reasons
 from kubefort.model.access import AuditEntry
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
@@ -210,6 +210,8 @@ class Fleet(FleetServiceServicer):
             yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, **{field: document.encode(change)}))
         for id in self._coordinator.health_checks.pending(host):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
+        for id, request in self._coordinator.pod_checks.pending(host).items():
+            yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id, connectivity=document.encode(request)))
         for id, names in self._coordinator.key_requests.pending(host).items():
             yield id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names))
         for id, probe in self._coordinator.probes.pending(host).items():
@@ -333,6 +335,12 @@ class Fleet(FleetServiceServicer):
         self._streams.answered(host, request.id)
         if request.started:
             self._coordinator.health_checks.acknowledge(host, request.id)
+            return wire.ReportHealthResponse()
+        if request.connectivity:
+            answer = bounds.decode(
+                request.connectivity, connectivity.Answer, bounds.MAX_ANSWER_BYTES, f"pods of {host}"
+            )
+            self._coordinator.pod_checks.answer(host, request.id, answer)
             return wire.ReportHealthResponse()
         found = bounds.decode(request.health, HostHealth, bounds.MAX_ANSWER_BYTES, f"health of {host}")
         self._coordinator.health_checks.answer(host, request.id, found)

@@ -16,9 +16,12 @@ from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.cluster.addons import drift
+from kubefort_coordinator.cluster.connectivity import check as connectivity
+from kubefort_coordinator.cluster.connectivity import findings
 from kubefort_coordinator.cluster.fleet_view import FleetView, without_hosts
 from kubefort_coordinator.cluster.health import single_points
 from kubefort_coordinator.cluster.health.checker import LIVE_WORKERS, Checker
+from kubefort_coordinator.cluster.health.cluster import with_edits
 from kubefort_coordinator.cluster.power_view import BmcCheck
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.runner import Runner
@@ -40,7 +43,9 @@ class Overviews:
         self._bmcs = BmcCheck(coordinator)
         self._unreachable: Latest[frozenset[str]] = Latest()
 
-    async def respond(self, request: wire.GetOverviewRequest) -> wire.GetOverviewResponse:
+    async def respond(
+        self, request: wire.GetOverviewRequest, *, may_start_pods: bool = False
+    ) -> wire.GetOverviewResponse:
         """Raises InvalidInput for a bad query."""
         query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
         selector.parse(query.selector)
@@ -48,10 +53,13 @@ class Overviews:
         probe = self._probe(rows)
         if request.check_health:
             checking = self._checker.check(rows, query, thorough=request.thorough)
-            (answers, health), risks, _ = await asyncio.gather(
-                checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
+            ((answers, health), risks, _), _ = await asyncio.gather(
+                asyncio.gather(
+                    checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
+                ),
+                self._start_pods(fleet.matching(rows, query) if request.thorough and may_start_pods else []),
             )
-            health = replace(health, problems=(*health.problems, *risks))
+            health = await self._with_connectivity(health, risks, thorough=request.thorough)
         if probe is not None:
             patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
             await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
@@ -67,6 +75,27 @@ class Overviews:
     def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
         """Return the state of the cluster as one document, without any check."""
         return self._build(self._view.rows(), query, {}, None, math.inf)[0]
+
+    async def _start_pods(self, rows: Sequence[fleet.Row]) -> None:
+        """Run a connectivity check on a sample of these hosts, unless there have been too many requests."""
+        coordinator, selected = self._coordinator, {row.name for row in rows}
+        names = [name for name in connectivity.in_service(coordinator) if name in selected] if selected else []
+        if names and not coordinator.connectivity.requests.delay() and not coordinator.records.is_unconfirmed():
+            coordinator.connectivity.requests.charge(1)
+            await connectivity.run(coordinator, connectivity.by_age(coordinator, names), connectivity.QUICK)
+
+    async def _with_connectivity(
+        self, health: ClusterHealth, risks: Sequence[Problem], *, thorough: bool
+    ) -> ClusterHealth:
+        results, now = findings.current(self._coordinator), self._coordinator.monotonic()
+        newest = max((each.at for each in results.values()), default=now)
+        found = (*health.problems, *findings.problems(results, now, unchecked=thorough))
+        return replace(
+            health,
+            problems=(*await with_edits(self._coordinator, found), *risks),
+            with_pods=sum(each.at == newest and "start" in each.worked for each in results.values()),
+            pods_age=round(now - newest),
+        )
 
     async def _risks(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
         """Return what would go wrong if a host died. Only `kfctl doctor` asks."""

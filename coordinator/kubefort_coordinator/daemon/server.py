@@ -20,9 +20,11 @@ from kubefort_coordinator.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.cluster import cordon, power_view, snapshots
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.controllers import (
+    applications,
     clock,
     cluster_dns,
     dead_hosts,
+    deleted_nodes,
     host_addresses,
     kube_proxy_gc,
     power,
@@ -54,6 +56,8 @@ CONTROLLERS: Mapping[str, Callable[[Coordinator, Runner], Coroutine[None, None, 
     "replicas": lambda coordinator, _: replicas.Controller(coordinator).run(),
     "cluster-dns": lambda coordinator, _: cluster_dns.Controller(coordinator).run(),
     "dead-hosts": lambda coordinator, _: dead_hosts.Controller(coordinator).run(),
+    "deleted-nodes": lambda coordinator, _: deleted_nodes.Controller(coordinator).run(),
+    "applications": lambda coordinator, _: applications.Controller(coordinator).run(),
     "clock": lambda coordinator, _: clock.run(coordinator),
     "power": lambda coordinator, runner: power.Controller(coordinator, runner).run(),
     "power-readings": lambda coordinator, _: power_view.poll(coordinator),

@@ -51,7 +51,7 @@ _NOT_FOR_WORKERS = {
         *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "restarts", "health_baseline"),
         *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
         *("etcd_token", "restored", "unconfirmed", "reverted_term"),
-        *("revision", "revision_time", "data_id", "data_problem"),
+        *("revision", "revision_time", "data_id", "data_problem", "core_objects"),
     )
 }
 """The ClusterRecord fields that no worker's spec depends on, with their defaults."""

@@ -14,6 +14,7 @@ Purpose = Literal[
     "forced-reset",
     "healthy",
     "import-failed",
+    "pods-work",
     "no-node",
     "new-address",
     "paused-not-converged",

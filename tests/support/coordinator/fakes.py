@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import copy
 import hashlib
 import json
@@ -11,6 +12,7 @@ from typing import Any
 
 from kubefort.etcd.rpc_pb2 import KeyValue
 from kubefort.kubeadm.names import OWN_PROXY
+from kubefort.model.connectivity import NAMESPACE
 from kubefort.system import files
 from kubefort_coordinator.clients.etcd.client import Member, MemberStatus, NotInSync
 from kubefort_coordinator.context import Coordinator
@@ -137,6 +139,47 @@ def workload(ready: int) -> dict[str, Any]:
     return {"metadata": {"name": "addon"}, "spec": spec, "status": status}
 
 
+class CheckObjects:
+    """The objects of connectivity checks. A pod is ready at once.
+
+    Attributes:
+        created: Every pod that was ever created.
+        statuses: Node → the status that its pods get instead.
+        admit: Called with each new pod, and may raise the API's error.
+        events: What the kubelets have reported.
+    """
+
+    def __init__(self) -> None:
+        self.objects: dict[str, dict[str, Any]] = {}
+        self.created: list[dict[str, Any]] = []
+        self.statuses: dict[str, dict[str, Any]] = {}
+        self.admit: Callable[[dict[str, Any]], None] = lambda pod: None
+        self.events: list[dict[str, Any]] = []
+        self.has_endpoints = True
+
+    def create(self, wanted: dict[str, Any]) -> bool:
+        live = copy.deepcopy(wanted)
+        if live["kind"] == "Pod":
+            self.admit(live)
+            (term,) = live["spec"]["affinity"]["nodeAffinity"].popitem()[1]["nodeSelectorTerms"]
+            (live["spec"]["nodeName"],) = term["matchFields"][0]["values"]
+            addresses = [{"ip": f"10.244.{len(self.objects) % 256}.2"}, {"ip": f"fd00::{len(self.objects)}"}]
+            ready = {"conditions": [{"type": "Ready", "status": "True"}], "podIPs": addresses}
+            live["status"] = self.statuses.get(live["spec"]["nodeName"], ready)
+            self.created.append(live)
+        elif live["kind"] == "Service":
+            live["spec"]["clusterIP"] = "10.96.0.99"
+        if live["kind"] in ("Pod", "Service"):
+            self.objects[live["metadata"]["name"]] = live
+        return True
+
+    def list(self, kind: str, labels: str) -> builtins.list[dict[str, Any]]:
+        if kind in ("Event", "EndpointSlice"):
+            return self.events if kind == "Event" else [{"endpoints": [{}]}] * self.has_endpoints
+        of_kind = (each for each in self.objects.values() if each["kind"] == kind)
+        return [each for each in of_kind if labels.partition("=")[2] in ("", *each["metadata"]["labels"].values())]
+
+
 class FakeKubernetes:
     """An API server whose nodes are Ready as soon as they are read, and run the version in their spec.
 
@@ -145,6 +188,7 @@ class FakeKubernetes:
         budgets: Pod name → why it cannot be evicted.
         listed: The objects of other kinds that the API lists.
         addons: Name → workload, or None if it is missing. Any other add-on is ready.
+        check: The pods and Services of connectivity checks.
     """
 
     def __init__(self) -> None:
@@ -162,6 +206,7 @@ class FakeKubernetes:
         self.log: list[str] = []
         self.listed: list[dict[str, Any]] = []
         self.patches: list[tuple[str, str, dict[str, Any]]] = []
+        self.check = CheckObjects()
         self.hosts: tuple[str, ...] = ()
         self.coordinators: list[Coordinator] = []
 
@@ -177,6 +222,8 @@ class FakeKubernetes:
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> list[dict[str, Any]]:
+        if namespace == NAMESPACE and kind != "NetworkPolicy":
+            return self.check.list(kind, labels)
         if kind == "Node":
             return [await self._node(host.name) for host in self.coordinators[-1].hosts.members()]
         if labels == "k8s-app=kube-proxy" and fields:
@@ -219,6 +266,8 @@ class FakeKubernetes:
     async def delete(
         self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False
     ) -> bool:
+        if namespace == NAMESPACE:
+            return self.check.objects.pop(name, None) is not None
         self.log.append(f"delete {name}")
         self.pods[:] = [pod for pod in self.pods if pod["metadata"]["name"] != name]
         return True
@@ -232,16 +281,28 @@ class FakeKubernetes:
         return wanted
 
     async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> dict[str, Any] | None:
+        if namespace == NAMESPACE:
+            return self.check.objects.get(name)
         if kind in ("Deployment", "DaemonSet"):
             return self.addons.get(name, workload(2))
         if kind == "Node" and self.coordinators[-1].records.host(name) is None:
             return self.nodes.get(name)
+        if kind == "Service":
+            return next(
+                (each for each in self.objects if (each["kind"], each["metadata"]["name"]) == (kind, name)), None
+            )
         return await self._node(name) if kind == "Node" else None
+
+    async def request(self, method: str, path: str) -> dict[str, Any]:
+        assert (method, path.partition("?")[0]) == ("GET", "/api/v1/events")
+        return {"items": await self.list("Event")}
 
     async def is_namespaced(self, api_version: str, kind: str) -> bool:
         return kind != "Namespace"
 
     async def metadata(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Any:
+        if NAMESPACE in (name, namespace):
+            return {"uid": name}
         found = (each["metadata"] for each in self.objects if (each["kind"], each["metadata"]["name"]) == (kind, name))
         return next(found, None)
 
@@ -271,6 +332,8 @@ class FakeKubernetes:
         return ""
 
     async def create_if_missing(self, wanted: dict[str, Any]) -> bool:
+        if NAMESPACE in (wanted["metadata"].get("name"), wanted["metadata"].get("namespace")):
+            return self.check.create(wanted)
         self.objects.append(wanted)
         return True
 

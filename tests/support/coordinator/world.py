@@ -18,7 +18,7 @@ import grpc.aio
 from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
-from kubefort.model import document
+from kubefort.model import connectivity, document
 from kubefort.model.cluster_shutdown import STEPS, Step
 from kubefort.model.health import HostHealth
 from kubefort.model.keys import SECRETS
@@ -73,6 +73,7 @@ class Host:
     reports: bool = True
     health: HostHealth | None = field(default_factory=HostHealth)  # None: the agent does not answer
     fault: Callable[[NodeSpec, NodeStatus], NodeStatus] = lambda spec, status: status
+    fails: set[str] = field(default_factory=set)  # the steps of a connectivity check that fail on this host
     sees: dict[str, str] = field(default_factory=dict)  # address → the result of a probe; others get no answer
     routes: RouteTable | None = None
     route_updates: list[RouteUpdate] = field(default_factory=list)
@@ -155,6 +156,17 @@ class Host:
             if not held or spec.secrets.get(name) not in (None, hashlib.sha256(held[-1]).hexdigest()):
                 held.append(self.world.coordinator.credentials.secret(name, self.name))
 
+    def _connect(self, request: connectivity.Request) -> connectivity.Answer:
+        """A connection fails if its step fails on the host at either end."""
+        failures = (
+            connectivity.Failure(each.step, each.node, "no response")
+            for each in request.targets
+            if each.step in self.fails or (each.node and each.step in self.world.host_named(each.node).fails)
+        )
+        return connectivity.Answer(
+            connectivity.HOST_PORTS[0], (*failures,), busy=bool(self.health and self.health.busy)
+        )
+
     def start(self) -> None:
         """Connect, and reconnect whenever the stream breaks. A host has one agent: two would contest its identity."""
         if self.task is None or self.task.done() or self.task.cancelling():
@@ -205,6 +217,14 @@ class Host:
             if answer.HasField("checks"):
                 found = fleet_pb2.ReportChecksRequest(id=answer.checks.id, checks=document.encode(self.preflight))
                 await stub.ReportChecks(found, timeout=LONG)
+                continue
+            if answer.health.connectivity:
+                if self.health is not None:
+                    request = document.decode(answer.health.connectivity, connectivity.Request, "request")
+                    tried = document.encode(self._connect(request))
+                    await stub.ReportHealth(
+                        fleet_pb2.ReportHealthRequest(id=answer.health.id, connectivity=tried), timeout=LONG
+                    )
                 continue
             if answer.HasField("health"):
                 if self.health is not None:

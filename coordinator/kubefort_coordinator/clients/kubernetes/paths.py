@@ -14,7 +14,7 @@ class Kind:
     namespaced: bool
 
 
-_RBAC = "rbac.authorization.k8s.io/v1"
+_RBAC, _ADMISSION = "rbac.authorization.k8s.io/v1", "admissionregistration.k8s.io/v1"
 KNOWN: dict[tuple[str, str], Kind] = {
     ("v1", "ConfigMap"): Kind("configmaps", True),
     ("v1", "Event"): Kind("events", True),
@@ -31,10 +31,14 @@ KNOWN: dict[tuple[str, str], Kind] = {
     (_RBAC, "ClusterRoleBinding"): Kind("clusterrolebindings", False),
     (_RBAC, "Role"): Kind("roles", True),
     (_RBAC, "RoleBinding"): Kind("rolebindings", True),
+    (_ADMISSION, "MutatingWebhookConfiguration"): Kind("mutatingwebhookconfigurations", False),
+    (_ADMISSION, "ValidatingWebhookConfiguration"): Kind("validatingwebhookconfigurations", False),
+    ("apiregistration.k8s.io/v1", "APIService"): Kind("apiservices", False),
     ("coordination.k8s.io/v1", "Lease"): Kind("leases", True),
     ("discovery.k8s.io/v1", "EndpointSlice"): Kind("endpointslices", True),
     ("networking.k8s.io/v1", "NetworkPolicy"): Kind("networkpolicies", True),
     ("policy/v1", "PodDisruptionBudget"): Kind("poddisruptionbudgets", True),
+    ("scheduling.k8s.io/v1", "PriorityClass"): Kind("priorityclasses", False),
 }
 
 

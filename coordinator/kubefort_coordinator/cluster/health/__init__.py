@@ -1,1 +1,1 @@
-"""Health checks of hosts, nodes and add-ons. The coordinator starts them only on request, and stores nothing."""
+"""Health checks of hosts, nodes and add-ons. They change nothing in the cluster; see also cluster.connectivity."""

@@ -1,10 +1,9 @@
-"""Check the workloads that Kubefort installs, and the nodes, through the Kubernetes API."""
+"""Check the workloads that Kubefort installs through the Kubernetes API."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -13,26 +12,21 @@ from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
-from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
+from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes import workloads
-from kubefort_coordinator.clients.kubernetes.client import KubernetesClient, readiness
-from kubefort_coordinator.clients.kubernetes.node_labels import is_role_taint
+from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.cluster.addons import content
-from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
+from kubefort_coordinator.cluster.health.nodes import MANY, SAMPLES
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.state.records.addons import AddonRecord
-from kubefort_coordinator.util.text import format_names
+from kubefort_coordinator.util.text import argument
 
 SYSTEM = "kube-system"
 LOG_TIMEOUT_S = 3.0
-MANY = 50
-"""Of more Nodes or pods than this, only a table is read, and then SAMPLES of the objects that are not ready."""
-SAMPLES = 8
 
-_CORDONED = "node.kubernetes.io/unschedulable"
 _CANNOT_START = (
     *("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName"),
     *("CreateContainerConfigError", "CreateContainerError", "RunContainerError"),
@@ -101,10 +95,11 @@ def workloads_of(record: AddonRecord, if_missing: Literal["error"] | None) -> li
     return [Addon(ref.kind, ref.namespace, ref.name, if_missing) for ref in found]
 
 
-async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonState:
+async def check(api: KubernetesClient, addon: Addon, node: str = "", away: Collection[str] = ()) -> AddonState:
     """Read a workload, and its pods only if some are not ready. Raises what the client raises.
 
     With `node`, check only what that node needs: its own pod of a DaemonSet, and one ready pod of other workloads.
+    Pods on the hosts that are `away` are no fault of the workload, as long as it has a ready one.
     """
     workload = await api.get(addon.kind, addon.name, addon.namespace, "apps/v1")
     if workload is None:
@@ -119,6 +114,12 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
     if not status.get("observedGeneration"):
         message, command = f"{addon} has no pods yet", "kfctl logs kube-controller-manager --tail 50"
         return AddonState(addon, 0, Problem(Reason.ADDON_NOT_READY, message, "", command))
+    if addon == COREDNS and not wanted:
+        command = "kubectl -n kube-system scale deployment coredns --replicas=2"
+        why = "pods cannot resolve names; if another server answers them, set `dns: none` in cluster.yaml"
+        return AddonState(
+            addon, 0, Problem(Reason.ADDON_MODIFIED, f"{addon} has 0 replicas", why, command, subject=addon.name)
+        )
     if (ready >= wanted and not unavailable) or (node and not own and ready):
         return AddonState(addon, ready)
     labels = ",".join(f"{key}={value}" for key, value in workload["spec"]["selector"].get("matchLabels", {}).items())
@@ -127,8 +128,9 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "") -> AddonSta
         pods = await _sample_pods(api, addon.namespace, labels)
     else:
         pods = await api.list("Pod", addon.namespace, labels=labels, fields=fields) if labels else []
-    fault = min(filter(None, map(pod_fault, pods)), key=lambda each: _WORST_FIRST.index(each.reason), default=None)
-    if fault is None and own:
+    here = [pod for pod in pods if not ready or pod.get("spec", {}).get("nodeName") not in away]
+    fault = min(filter(None, map(pod_fault, here)), key=lambda each: _WORST_FIRST.index(each.reason), default=None)
+    if fault is None and (own or len(here) < len(pods)):
         return AddonState(addon, ready)
     if fault is not None and fault.container and (line := await _last_log_line(api, addon.namespace, fault)):
         fault = replace(fault, state=f"{fault.state}; {quoted('last log line', line)}")
@@ -151,7 +153,7 @@ def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> P
     workload = f"{addon.kind.lower()}/{addon.name}"
     commands = [f"{kubectl} describe {f'pod/{fault.pod}' if fault else workload}"]
     if fault is not None and fault.container:
-        commands = [f"{kubectl} logs {fault.pod} -c {_argument(fault.container)}"]
+        commands = [f"{kubectl} logs {fault.pod} -c {argument(fault.container)}"]
         commands += [f"{kubectl} edit configmap coredns    # if the Corefile is the cause"] if addon == COREDNS else []
         commands += [f"{kubectl} rollout restart {workload}    # after you have fixed the cause"]
     failing = reason in (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START)
@@ -161,12 +163,8 @@ def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> P
         f"pod {fault.pod}: {fault.state}" if fault else "",
         "\n".join(commands),
         severity="error" if failing or not ready else "warning",
+        subject=addon.name,
     )
-
-
-def _argument(name: str) -> str:
-    """Return a name that a kubelet chose, and that the API server does not validate, for use in a command."""
-    return name if re.fullmatch(r"\w[\w.-]{0,252}", name, re.ASCII) else "NAME"
 
 
 def pod_fault(pod: Object) -> PodFault | None:
@@ -207,86 +205,3 @@ async def _last_log_line(api: KubernetesClient, namespace: str, fault: PodFault)
     except (KubefortError, TimeoutError):
         return ""
     return one_line("".join(termination_log(fault.container, log.splitlines())[-1:]))
-
-
-async def check_nodes(
-    api: KubernetesClient, members: Sequence[str], known: Collection[str], *, external: bool = False
-) -> list[Problem]:
-    """Report the nodes that are not Ready, for example because they have no pod network.
-
-    `known` are all hosts, including those that are still joining. Other nodes joined with kubeadm: they get a warning.
-    With `external`, the operator installs the network plugin, so its absence is a problem of its own.
-    """
-    states: dict[str, tuple[bool, str]] = {}
-    bare: set[str] = set()
-    barriers: dict[str, list[Object]] = {}
-
-    def note(nodes: Sequence[Object]) -> None:
-        states.update({node["metadata"]["name"]: readiness(node) for node in nodes})
-        bare.update(node["metadata"]["name"] for node in nodes if external and lacks_plugin(node))
-        barriers.update({node["metadata"]["name"]: _barriers(node) for node in nodes})
-
-    if len(members) > MANY:
-        for name, status in await api.table("Node", ("Name", "Status")):
-            states[name] = (True, "") if "Ready" in status.split(",") else (False, f"the node {name} is not Ready")
-        failing = [name for name in members if name in states and not states[name][0]]
-        note([node for node in await asyncio.gather(*(api.get("Node", name) for name in failing[:SAMPLES])) if node])
-        if len(bare) == SAMPLES:
-            bare.update(failing)
-    else:
-        async for page in api.pages("Node"):
-            note(page)
-    found = [_no_schedulable_node(barriers)] if barriers and all(map(barriers.get, states)) else []
-    if hosts := tuple(name for name in members if name in bare):
-        found.append(plugin_missing(hosts))
-        members = [name for name in members if name not in bare]
-    if hosts := tuple(name for name in members if name not in states or not states[name][0]):
-        detail = one_line(states[hosts[0]][1]) if hosts[0] in states else f"the Node {hosts[0]} does not exist"
-        command = f"kubectl describe node {hosts[0]}\nkfctl logs kubelet --host {hosts[0]} --tail 50"
-        found.append(
-            Problem(Reason.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, command, hosts)
-        )
-    if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
-        message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
-        detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
-        found.append(Problem(Reason.NODE_NOT_READY, message, detail, command, hosts, "warning"))
-    return found + await _check_serving_requests(api, {name for name in states if name not in known})
-
-
-def _barriers(node: Object) -> list[Object]:
-    """Return the taints that keep ordinary pods off a node, except those that stand for its conditions."""
-    taints = (each for each in (node.get("spec") or {}).get("taints") or () if each["effect"] != "PreferNoSchedule")
-    return [each for each in taints if each["key"] == _CORDONED or not each["key"].startswith("node.kubernetes.io/")]
-
-
-def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
-    """Name the fix for the node that is closest to accepting pods. The cluster itself works, so only warn."""
-    name = min(barriers, key=lambda each: (len(barriers[each]), barriers[each][0]["key"] != _CORDONED))
-    keys = [each["key"] for each in barriers[name]]
-    commands = [
-        f"kfctl node uncordon {name}" if key == _CORDONED else f"kfctl node taint {name} {key}-" for key in keys
-    ]
-    if all(map(is_role_taint, barriers[name])):
-        commands = [f"{ALLOW_WORKLOADS}    # runs pods on the control-plane hosts"]
-    commands.append("kfctl token create --role worker    # or add a worker")
-    message = "ordinary pods have nowhere to run: every node is tainted or cordoned"
-    detail = f"{name} has the taint {' and '.join(keys)}"
-    return Problem(Reason.NO_SCHEDULABLE_NODE, message, detail, "\n".join(commands), severity="warning")
-
-
-async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str]) -> list[Problem]:
-    """Report those of the `nodes`, which have no agent, whose newest request for a serving certificate is pending."""
-    signer = "spec.signerName=kubernetes.io/kubelet-serving"
-    requests = await api.list("CertificateSigningRequest", "", "certificates.k8s.io/v1", fields=signer) if nodes else []
-    requests.sort(key=lambda each: each["metadata"]["creationTimestamp"])
-    newest = {each["spec"].get("username", "").removeprefix("system:node:"): each for each in requests}
-    hosts = tuple(name for name, each in newest.items() if name in nodes and not each.get("status"))
-    if not hosts:
-        return []
-    message, name = (
-        f"kubelets wait for a serving certificate: {format_names(hosts)}",
-        _argument(newest[hosts[0]]["metadata"]["name"]),
-    )
-    command = f"kubectl describe csr {name}    # check the names\nkubectl certificate approve {name}"
-    detail = "kubectl logs and exec fail on a node that has no valid certificate"
-    return [Problem(Reason.KUBELET_CSR_PENDING, message, detail, command, hosts, "warning")]

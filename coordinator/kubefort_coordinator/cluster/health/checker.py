@@ -64,7 +64,7 @@ class Checker:
         fresh = thorough or small
         reading = None
         if fresh or self._api.age > API_REUSE_S:
-            reading = self._api.refresh(self._read_api, share=not fresh)
+            reading = self._api.refresh(lambda: self._read_api(thorough=thorough), share=not fresh)
         chosen = self._choose(rows, query, thorough=thorough)
         answers = await hosts.ask(coordinator, chosen, timeouts)
         self._first_skipped = next(iter(answers.skipped), self._first_skipped)
@@ -114,8 +114,8 @@ class Checker:
         busy = any(each is None or (each.busy and not any(c.failed for c in each.conditions)) for each in found)
         return busy and now - first < health.BUSY_GRACE_S
 
-    async def _read_api(self) -> cluster.ApiResult:
-        result = await cluster.check_api(self._coordinator)
+    async def _read_api(self, *, thorough: bool) -> cluster.ApiResult:
+        result = await cluster.check_api(self._coordinator, "thorough" if thorough else "quick")
         if not result.timed_out:
             self._api_timeouts = None
         return result

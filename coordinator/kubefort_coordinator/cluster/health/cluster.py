@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError, TimedOut
+from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
 
 from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.cluster.addons import drift
-from kubefort_coordinator.cluster.health import addons
+from kubefort_coordinator.cluster.addons import core, drift
+from kubefort_coordinator.cluster.health import addons, extensions, nodes, pod_events
 from kubefort_coordinator.cluster.health.addons import COREDNS, SYSTEM, AddonState
 from kubefort_coordinator.cluster.health.network import check_pod_subnets, check_policies, has_enforcer
 from kubefort_coordinator.context import Coordinator
@@ -24,6 +25,7 @@ REQUEST_TIMEOUT_S = 4.0
 """For one request to one API server; the client then tries the next server."""
 API_TIMEOUT_S = 18.0
 """For all API requests of a check. kfctl waits 30 s for the result."""
+EDITS_TIMEOUT_S = 2.0
 STAGGER_S = 0.1
 """The head start of each API server over the next, when looking for one that is ready."""
 
@@ -34,6 +36,11 @@ class ApiResult(NamedTuple):
     states: Sequence[AddonState]
     problems: Sequence[Problem]
     timed_out: bool = False
+    events: Sequence[Object] = ()
+
+
+Depth = Literal["quick", "thorough", "background"]
+"""A quick check takes evictions and deleted permissions from the background, which leaves out the owner's add-ons."""
 
 
 async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
@@ -42,22 +49,45 @@ async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonSt
     return await asyncio.gather(*(addons.check(api, addon, node) for addon in installed))
 
 
-async def check_api(coordinator: Coordinator) -> ApiResult:
-    """Check the nodes, the add-ons and the network policies. Returns within API_TIMEOUT_S."""
+async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResult:
+    """Check the nodes, the add-ons, the API's extensions and the network policies. Returns within API_TIMEOUT_S."""
     members = [host.name for host in coordinator.hosts.members()]
     known = {host.name for host in coordinator.records.hosts()}
+    away = {name for name in members if not coordinator.sessions.session(name).connections}
+
+    async def of_owner(api: KubernetesClient, network: str) -> list[Problem]:
+        if depth == "background":
+            return []
+        policies, _ = await asyncio.gather(check_policies(api, network), drift.check(coordinator, api))
+        subnets = check_pod_subnets(coordinator.records.require_cluster().cluster, len(known))
+        return [*drift.problems(coordinator), *policies, *subnets]
+
+    async def read_events(api: KubernetesClient) -> list[Object]:
+        with contextlib.suppress(TimedOut):  # the API server has no cache for them
+            return await pod_events.read(api) if depth != "quick" else []
+        return []
 
     async def read() -> ApiResult:
-        api, pod_network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
-        states, nodes, policies, _ = await asyncio.gather(
-            asyncio.gather(*(addons.check(api, addon) for addon in addons.installed(coordinator, essential=False))),
-            addons.check_nodes(api, members, known, external=pod_network == "external"),
-            check_policies(api, pod_network),
-            drift.check(coordinator, api),
+        api, network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
+        installed, pressured = (
+            addons.installed(coordinator, essential=depth == "background"),
+            coordinator.pressured_nodes,
         )
-        policies += check_pod_subnets(coordinator.records.require_cluster().cluster, len(known))
-        workloads = (state.problem for state in states if state.problem)
-        return ApiResult(states, [*nodes, *drift.problems(coordinator), *policies, *workloads])
+        states, of_nodes, owned, extended, events, _ = await asyncio.gather(
+            asyncio.gather(*(addons.check(api, addon, away=away) for addon in installed)),
+            nodes.check_nodes(api, members, known, external=network == "external", pressured=pressured, away=away),
+            of_owner(api, network),
+            extensions.check(api),
+            read_events(api),
+            core.check(coordinator, api, permissions=depth != "quick"),
+        )
+        missing = {*map(str, coordinator.core.missing)}
+        workloads = (state.problem for state in states if state.problem and str(state.addon) not in missing)
+        evicted = [*pod_events.evictions(events, coordinator.clock())]
+        if depth == "quick":
+            evicted = [each for each in coordinator.api_problems if each.reason == Reason.PODS_EVICTED]
+        found = [*of_nodes, *evicted, *core.problems(coordinator.core.missing), *extended, *owned, *workloads]
+        return ApiResult(states, found, events=events)
 
     async def read_or_repeat() -> ApiResult:
         with contextlib.suppress(TimedOut):
@@ -93,6 +123,13 @@ async def ready_client(coordinator: Coordinator) -> KubernetesClient:
         for each in attempts:
             each.cancel()
     return _client(coordinator)
+
+
+async def with_edits(coordinator: Coordinator, problems: Sequence[Problem]) -> Sequence[Problem]:
+    """Name the edits that may explain failures of DNS and Services, if the API answers in time."""
+    with contextlib.suppress(KubefortError, TimeoutError):
+        return await within(EDITS_TIMEOUT_S, core.with_edits(coordinator, _client(coordinator), problems))
+    return problems
 
 
 async def downgrade_dns_failures(

@@ -43,7 +43,7 @@ CLUSTER = _add("cluster_info", "name kubernetes_version", "Always 1.")
 PROBLEM = _add(
     "problem",
     "reason severity",
-    "1 for each reason that kfctl doctor would report, except those that need a health check.",
+    "1 for each reason that kfctl doctor would report, as far as the checks in the background find it.",
 )
 HOSTS = _add("hosts", "role state", "Hosts in each state, according to their last reports.")
 APPLIED = _add(

@@ -18,7 +18,7 @@ from kubefort.diagnosis import vip
 from kubefort.diagnosis.cluster import findings, newest_snapshot
 from kubefort.model.cluster import CONTROL_PLANE, EtcdSnapshots
 from kubefort.model.fleet import ABSENCES, NO_HOSTS, STATES, Row, row_of, with_hosts
-from kubefort.model.health import Reason
+from kubefort.model.health import ClusterHealth, Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.system import paths
@@ -28,6 +28,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric as Family
 
 from kubefort_coordinator.cluster import fleet_view
+from kubefort_coordinator.cluster.connectivity import findings as connectivity
 from kubefort_coordinator.cluster.services import holders
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon.metrics import catalog, hosts
@@ -116,7 +117,8 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     overview = fleet_view.without_hosts(coordinator, await _add_operations(page, coordinator))
     await asyncio.sleep(0)
     overview, _ = with_hosts(overview, rows, NO_HOSTS, described.__getitem__)
-    page.add(_problems(overview))
+    of_pods = connectivity.problems(connectivity.current(coordinator), coordinator.monotonic(), unchecked=False)
+    page.add(_problems(replace(overview, health=ClusterHealth((*coordinator.api_problems, *of_pods)))))
     page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in overview.fleet_cas), ())])
     if cluster is not None:
         await asyncio.sleep(0)

@@ -1,25 +1,29 @@
-"""The phase that ends `init` and `join`: wait until the add-ons run, and cluster DNS and Services respond."""
+"""The phases that end `init` and `join`: wait until the add-ons run, DNS and Services respond, and pods work."""
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError
+from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model import health
 from kubefort.model.cluster import Cluster
 from kubefort.model.health import ADDONS_CHECK, Problem, Reason
 
+from kubefort_coordinator.cluster.connectivity import check, findings
 from kubefort_coordinator.cluster.health import cluster, hosts
 from kubefort_coordinator.cluster.health.addons import COREDNS
 from kubefort_coordinator.cluster.health.network import lacks_plugin, plugin_missing
 from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import Done, Outcome, Phase, Wait
+from kubefort_coordinator.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.util.text import format_names
 
-POLL_INTERVAL_S = 0.5
+POLL_INTERVAL_S, RETRY_S = 0.5, 3.0
 
 TIMEOUTS_S = {
     # Long enough for two more restarts of a container that failed only because it started too early.
@@ -31,6 +35,7 @@ TIMEOUTS_S = {
     # Pods may be pulling images.
     Reason.ADDON_NOT_READY: 300.0,
     Reason.NO_SERVICE_ROUTE: 0.0,
+    Reason.CONNECTIVITY_NOT_CHECKED: 0.0,
 }
 """Reason → seconds after which the phase stops waiting: it fails for an error, and continues for a warning."""
 ERROR_TIMEOUT_S, WARNING_TIMEOUT_S = 120.0, 20.0
@@ -69,8 +74,7 @@ class WaitForAddons(Phase):
         return f"Wait for add-ons, cluster DNS and Services on {format_names(self.hosts)}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        ignored = {each.lower() for name in self.hosts[:1] for each in coordinator.publisher.spec(name).ignored_checks}
-        if ADDONS_CHECK.lower() in ignored:
+        if self._is_ignored(coordinator):
             return Done("add-ons, cluster DNS and Services were not checked; run `kfctl doctor`")
         settings = coordinator.records.require_cluster().cluster
         if proxy_mode(settings) == "none" and settings.pod_network == "routed":
@@ -93,6 +97,10 @@ class WaitForAddons(Phase):
             failed = [each for each in failed if each.reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED)]
         failed += hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
         return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
+
+    def _is_ignored(self, coordinator: Coordinator) -> bool:
+        ignored = (each for name in self.hosts[:1] for each in coordinator.publisher.spec(name).ignored_checks)
+        return ADDONS_CHECK.lower() in map(str.lower, ignored)
 
     def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:
         """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
@@ -128,8 +136,32 @@ class CheckNetworkPlugin(WaitForAddons):
         return await super().run(coordinator)
 
 
+@dataclass(frozen=True)
+class WaitForPods(WaitForAddons):
+    """Run the connectivity check on a sample of `hosts`. With `joining`, a fault of the whole cluster is a warning."""
+
+    name: ClassVar[str] = "wait-for-pods"
+
+    @property
+    def title(self) -> str:
+        return f"Check that pods work on {format_names(self.hosts)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if self._is_ignored(coordinator):
+            return DONE
+        if self._seen:  # every change of the cluster runs a phase again
+            await asyncio.sleep(RETRY_S)
+        results = await check.run(coordinator, self.hosts, check.OPERATION)
+        found = findings.problems({name: results[name] for name in self.hosts if name in results}, -math.inf)
+        self._seen.update({reason: (first, coordinator.monotonic()) for reason, (first, _) in self._seen.items()})
+        has_cache = dns_servers(coordinator.records.require_cluster().cluster)[1]  # the operator installs it later
+        tolerated = [Reason.POD_NOT_CREATED] * self.joining + [Reason.POD_DNS_FAILED] * bool(has_cache)
+        wait = self._wait(coordinator, [each for each in found if each.reason not in tolerated])
+        return wait or Done("\n".join(map(_describe, found)))
+
+
 def final_check(settings: Cluster | None, hosts: tuple[str, ...], *, joining: bool = False) -> Phase:
-    """Return the last phase for new hosts."""
+    """Return the phase that waits for the add-ons on new hosts."""
     external = settings is not None and settings.pod_network == "external"
     return (CheckNetworkPlugin if external else WaitForAddons)(hosts=hosts, joining=joining)
 

@@ -24,7 +24,7 @@ from kubefort_coordinator.desired.version_overrides import require_etcd_flags
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha import store
-from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
+from kubefort_coordinator.operations.lifecycle.addon_phases import WaitForPods, final_check
 from kubefort_coordinator.phases.addons import install_phases
 from kubefort_coordinator.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
 from kubefort_coordinator.phases.hosts import Preflight, PrepareHosts, WaitForHosts
@@ -50,12 +50,12 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
     others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
     workers = tuple(each.name for each in expected if each.role == WORKER)
     addons = install_phases(arguments.cluster.all_addons)
-    check = final_check(arguments.cluster, all_hosts)
+    checks = (final_check(arguments.cluster, all_hosts), WaitForPods(hosts=all_hosts))
     # The cluster is complete before its add-ons are, so that `kfctl apply` can fix one that fails.
     last = (
-        (CompleteBootstrap(), *addons, RegisterNodes(hosts=all_hosts), check)
+        (CompleteBootstrap(), *addons, RegisterNodes(hosts=all_hosts), *checks)
         if addons
-        else (check, CompleteBootstrap())
+        else (*checks, CompleteBootstrap())
     )
     return (
         WaitForHosts(hosts=all_hosts),

@@ -10,7 +10,7 @@ from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.engine.operation import OperationType
 from kubefort_coordinator.engine.phase import Phase
 from kubefort_coordinator.operations.ha.learn_phases import KeepRunningNode
-from kubefort_coordinator.operations.lifecycle.addon_phases import final_check
+from kubefort_coordinator.operations.lifecycle.addon_phases import WaitForPods, final_check
 from kubefort_coordinator.phases.control_plane import JoinEtcd, StartControlPlane
 from kubefort_coordinator.phases.hosts import PrepareHosts
 from kubefort_coordinator.phases.nodes import RegisterNode, RegisterNodes, StartNodes
@@ -37,6 +37,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
         RegisterNodes(hosts=(host,)),
         *finish,
         final_check(record.cluster if record else None, (host,), joining=True),
+        WaitForPods(hosts=(host,), joining=True),
     )
 
 

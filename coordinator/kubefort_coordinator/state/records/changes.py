@@ -69,6 +69,7 @@ class ClusterChanges(TypedDict, total=False):
     unconfirmed: bool
     reverted_term: int
     tunnel: TunnelUse
+    core_objects: tuple[str, ...]
 
 
 class HostChanges(TypedDict, total=False):

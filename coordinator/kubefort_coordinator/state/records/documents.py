@@ -6,6 +6,7 @@ from typing import Literal
 
 from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
+from kubefort.model.connectivity import Step
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
@@ -152,10 +153,14 @@ class RebootState(Document, frozen=True):
 
 
 class Cordon(Document, frozen=True):
-    """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it."""
+    """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it.
+
+    `needs` are the steps of the connectivity check that must pass first, because one of them broke in a rollout.
+    """
 
     was_cordoned: bool = False
     keep: bool = False
+    needs: tuple[Step, ...] = ()
 
 
 class LabelsAndTaints(Document, frozen=True):
@@ -226,6 +231,7 @@ class ClusterRecord(Document, frozen=True):
         overrides: The version overrides for joining hosts; see kubefort_coordinator.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
         reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
+        core_objects: The objects that the cluster is known to have had; see kubefort_coordinator.cluster.addons.core.
     """
 
     cluster: Cluster
@@ -260,6 +266,7 @@ class ClusterRecord(Document, frozen=True):
     reverted_term: int = 0
     other_vips: tuple[VirtualIP, ...] = ()
     tunnel: TunnelUse = ""
+    core_objects: tuple[str, ...] = ()
 
     @property
     def vips(self) -> tuple[VirtualIP, ...]:
@@ -450,6 +457,7 @@ class OperationRecord(Document, frozen=True):
             Only "<planner>" remains after operations were removed from the queue.
         host_resumes: How often the joining host itself has resumed it.
         tolerated_problems: What was already wrong with the cluster when its rollout started.
+        worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
     """
 
     state: OperationState
@@ -461,3 +469,4 @@ class OperationRecord(Document, frozen=True):
     request: str = ""
     host_resumes: int = 0
     tolerated_problems: HealthBaseline | None = None
+    worked: dict[str, tuple[Step, ...]] = {}

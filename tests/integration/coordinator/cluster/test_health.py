@@ -364,7 +364,7 @@ async def test_a_node_local_dns_failure_is_an_error_but_does_not_stop_a_join(run
     await bootstrap(running)
     _, id = await running.join("w-2", "worker", health=failing("NodeLocalDNSFailed"))
     state = await running.end(id)
-    assert (state.status, "[NodeLocalDNSFailed]" in state.phases[-1].warnings) == ("succeeded", True)
+    assert (state.status, any("[NodeLocalDNSFailed]" in each.warnings for each in state.phases)) == ("succeeded", True)
     assert ("NodeLocalDNSFailed", "error", "w-2") in await reasons(running)
 
 

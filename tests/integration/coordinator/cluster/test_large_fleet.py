@@ -190,9 +190,9 @@ async def test_a_slow_api_is_waited_for_if_it_can_explain_a_dns_failure(
 ) -> None:
     check_api = cluster.check_api
 
-    async def slowly(coordinator: Any) -> cluster.ApiResult:
+    async def slowly(*arguments: Any) -> cluster.ApiResult:
         await asyncio.sleep(1.5)
-        return await check_api(coordinator)
+        return await check_api(*arguments)
 
     async def has_policies(_: Any, *, routed: bool) -> bool:
         return True
