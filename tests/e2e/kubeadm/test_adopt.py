@@ -30,6 +30,8 @@ def operator(lab: Lab) -> Operator:
     each(lambda host: host.write(*AUTHORIZATION), operator.control_planes)
     settings = {key: value for key, value in fragment(*CASES).items() if key != "etcd"}  # the lab sets etcd's image
     replace(for_kubeadm(operator), settings=yaml.safe_dump(settings)).build()
+    # The lab installs CoreDNS after `kubeadm init`, which has therefore recorded it as disabled.
+    operator.first.run("kubeadm", "init", "phase", "upload-config", "kubeadm", "--config=/root/kubeadm.yaml")
     edited = operator.control_planes[1]
     edited.run("sed", "-i", r"s/^\( *- \)kube-scheduler$/&\n\1--v=1/", SCHEDULER)
     each(lambda host: host.run("sh", "-c", AS_IF_PULLED), operator.hosts)
@@ -54,7 +56,8 @@ def files(host: Host) -> str:
 
 def test_adopt_without_yes_only_plans(operator: Operator) -> None:
     before = processes(operator), each(files, operator.hosts)
-    assert f"endpoint: {operator.vip}:6443" in operator.kfctl("adopt", "--dry-run")
+    settings = operator.kfctl("adopt", "--dry-run")
+    assert (f"endpoint: {operator.vip}:6443" in settings, "dns: none" in settings) == (True, False)
     assert operator.first.run_coded("kfctl", "adopt", f"--bundle={BUNDLE}", check=False)[0] != 0
     assert "kubefort-coordinator" not in operator.first.run("systemctl", "list-units", "--state=active")
     with BackgroundCommand(operator.first, "kfctl", "adopt", f"--bundle={BUNDLE}", DROP_EDITS) as adopt:
