@@ -78,12 +78,12 @@ def test_init_fails_while_coredns_crashes(operator: Operator) -> None:
 
 
 @pytest.mark.parametrize("command", ["doctor", "status"])
-def test_the_crash_and_the_failed_lookup_are_reported(operator: Operator, command: str) -> None:
+def test_the_crash_is_reported_as_the_cause_of_the_failed_lookups(operator: Operator, command: str) -> None:
     def reported() -> bool:
         """A crash-looping container is briefly running at each restart."""
         found = {each["reason"]: each for each in findings(operator, command)}
-        assert {"DNSLookupFailed", "DNSTimeout"} & set(found)
-        return DIRECTIVE in found.get("AddonCrashLoop", {}).get("detail", "")
+        assert found
+        return found.keys() == {"AddonCrashLoop", "OperationFailed"} and DIRECTIVE in found["AddonCrashLoop"]["detail"]
 
     operator.retry(f"{command} shows the last log line of CoreDNS", reported, 30)
 

@@ -61,6 +61,7 @@ def test_upgrade_causes_no_downtime(operator: Operator) -> None:
     assert "already" in operator.kfctl("upgrade", "plan", NEW)
 
 
+@pytest.mark.slow
 def test_rollback_causes_no_downtime(operator: Operator) -> None:
     plan = listed(operator, "upgrade", "rollback", "--dry-run")
     assert {host["to"] for host in plan["hosts"]} == {OLD}
@@ -77,6 +78,7 @@ def test_stalls_and_overload_break_no_connection_and_cause_no_false_error(operat
         overload.short_check(operator)
 
 
+@pytest.mark.slow
 def test_new_settings_cause_no_downtime(operator: Operator) -> None:
     operator.settings |= {
         "components": {"kube-apiserver": {"extraArgs": {"event-ttl": "2h"}}},

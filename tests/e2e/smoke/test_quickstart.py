@@ -53,6 +53,14 @@ def test_status_is_healthy_and_lists_all_hosts(operator: Operator) -> None:
     assert all(host.name in output for host in operator.hosts), output
 
 
+def test_doctor_tries_pods_on_all_nodes_and_leaves_none(operator: Operator) -> None:
+    with operator.steps.step("kfctl doctor"):
+        assert "with pods on 5 node(s) just now" in operator.first.run("sh", "-c", "kfctl doctor 2>&1")
+    operator.retry(
+        "no pod is left", lambda: not operator.get("pods,services", "--namespace=kubefort-check")["items"], 20
+    )
+
+
 def test_kubeadm_reads_the_certificates(operator: Operator) -> None:
     output = operator.first.run("kubeadm", "certs", "check-expiration", f"--kubeconfig={ADMIN}")
     for certificate in ("apiserver", "etcd-server", "front-proxy-client", "controller-manager.conf"):
