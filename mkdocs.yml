@@ -98,6 +98,7 @@ nav:
       - concepts/architecture.md
       - security.md
       - concepts/health.md
+      - concepts/connectivity.md
       - concepts/scale.md
       - concepts/virtual-ip.md
       - concepts/service-addresses.md
