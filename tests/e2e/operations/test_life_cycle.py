@@ -52,6 +52,7 @@ def test_upgrade_causes_no_downtime(operator: Operator) -> None:
     operator.first.put(bundle.ensure(NEW), NEW_BUNDLE)
     with web.no_downtime(operator, "upgrade"):
         operator.kfctl("upgrade", "apply", NEW, f"--bundle={NEW_BUNDLE}", timeout=900)
+    operator.version = NEW
     assert checks.kubelets(operator) == {NEW}
     pods = operator.get("pods", "--namespace=kube-system")["items"]
     images = {c["image"].rpartition("/")[2] for pod in pods for c in pod["spec"]["containers"]}
@@ -69,6 +70,7 @@ def test_rollback_causes_no_downtime(operator: Operator) -> None:
     assert checks.kubelets(operator) == {NEW}, "a dry run changes nothing"
     with web.no_downtime(operator, "rollback"):
         operator.kfctl("upgrade", "rollback", timeout=900)
+    operator.version = OLD
     assert checks.kubelets(operator) == {OLD}
     checks.healthy(operator)
 
