@@ -42,7 +42,6 @@ PEER_GRACE_S = 3.0
 """The least time to wait for the pods on other nodes once those on the nodes in question have started."""
 ADMISSION_S = 15.0
 """Longer than the API server waits for a webhook by default, so that its error names one that hangs."""
-_SILENT = "the agent has not answered in time"
 
 
 @dataclass(frozen=True)
@@ -141,7 +140,7 @@ class _Run:
     async def perform(self, names: Sequence[str]) -> None:
         api = await ready_client(self.coordinator)
         ports = await self._choose(api, names)
-        if ports.keys().isdisjoint(self.asked):
+        if not self.asked:
             return
         self.api, self.is_created = api, False
         api.timeout, timeout = ADMISSION_S if self.timeouts.final else api.timeout, api.timeout
@@ -181,9 +180,8 @@ class _Run:
             if not (name in ready if name in chosen else _is_usable(coordinator, name)):
                 del known[name]
         answers = dict(zip(ready, await asyncio.gather(*(self._ask(name, Request()) for name in ready)), strict=True))
-        self.asked = [name for name in asked if name in ready]
-        self.outcomes = {name: {} for name in ready if answers[name] or name in asked}
-        self._note((name for name in self.asked if not answers[name]), Fault("start", "slow", _SILENT))
+        self.asked = [name for name in asked if answers.get(name)]  # a silent agent's last result stays
+        self.outcomes = {name: {} for name in ready if answers[name]}
         return {name: each.port if each.port in HOST_PORTS else 0 for name, each in answers.items() if each}
 
     async def _ask(self, name: str, request: Request) -> Answer | None:
@@ -283,7 +281,7 @@ class _Run:
             answers = dict(zip(pods, await asyncio.gather(*map(self._ask, pods, requests)), strict=True))
             for name, answer in answers.items():
                 if answer is None or answer.skipped:
-                    why = answer.skipped if answer else _SILENT
+                    why = answer.skipped if answer else "the agent has not answered in time"
                     self._note([name], Fault("pod", "refused" if answer else "slow", why))
             return {name: answer for name, answer in answers.items() if answer and not answer.skipped}
 

@@ -152,7 +152,8 @@ async def test_a_check_that_learns_nothing_clears_no_failure(running: Running, m
     assert (await check.run(coordinator, ["w-1"], check.QUICK))["w-1"].faults[0].kind == "failed"
     monkeypatch.setattr(check, "ANSWER_S", 0.01)
     host.health = None
-    assert (await check.run(coordinator, ["w-1"], check.QUICK))["w-1"].faults[0].kind == "failed"
+    assert await check.run(coordinator, ["w-1"], check.QUICK) == {}
+    assert coordinator.connectivity.by_node["w-1"].faults[0].kind == "failed"
 
 
 async def test_a_service_without_endpoints_is_not_blamed_on_the_nodes(running: Running) -> None:
