@@ -41,14 +41,14 @@ from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
 from kubefort_agent.service.pace import SavedPace
 from kubefort_agent.vip.sequence_store import _Saved
-from kubefort_coordinator.clients.bmc.call import Request as BmcRequest
-from kubefort_coordinator.cluster.backup_coverage import Receipt
-from kubefort_coordinator.operations.registry import OPERATION_TYPES, PLANNERS
-from kubefort_coordinator.state import records
-from kubefort_coordinator.state.records.addons import AddonRecord
-from kubefort_coordinator.state.records.documents import RoutesRecord
-from kubefort_coordinator.state.records.specs import SharedSpec, StoredSpec
-from kubefort_coordinator.state.store.etcd import Change, Head
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, PLANNERS
+from kubefort_coordinator.core.state import records
+from kubefort_coordinator.core.state.records.documents import RoutesRecord
+from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
+from kubefort_coordinator.features.addons.records import AddonRecord
+from kubefort_coordinator.features.backups.backup_coverage import Receipt
+from kubefort_coordinator.features.power.bmc.call import Request as BmcRequest
+from kubefort_coordinator.features.replication.etcd_store import Change, Head
 
 from schema_compat import Schema, incompatibilities
 

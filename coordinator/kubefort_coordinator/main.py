@@ -26,15 +26,18 @@ from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 
-from kubefort_coordinator.cluster import backup_file, etcd_status, power, power_guards, snapshots
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.daemon import backup, restore_cluster
-from kubefort_coordinator.daemon.leadership import LeaderElection
-from kubefort_coordinator.daemon.metrics.endpoint import Endpoint
-from kubefort_coordinator.pki import operators
-from kubefort_coordinator.state import audit
-from kubefort_coordinator.state.records import Records, Settings
-from kubefort_coordinator.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.pki import operators
+from kubefort_coordinator.core.state import audit
+from kubefort_coordinator.core.state.records import Records, Settings
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.features.backups import backup, backup_file, snapshots
+from kubefort_coordinator.features.etcd_repair import etcd_status
+from kubefort_coordinator.features.metrics.endpoint import Endpoint
+from kubefort_coordinator.features.power import guards as power_guards
+from kubefort_coordinator.features.power import switch as power
+from kubefort_coordinator.features.replication.leadership import LeaderElection
+from kubefort_coordinator.features.restore import prepare as restore_cluster
 
 
 def parser() -> argparse.ArgumentParser:

@@ -100,7 +100,7 @@ def _answer(process: subprocess.Popen[bytes]) -> Any:
 
 
 def _add_artifacts(state: Path, size: int) -> None:
-    from kubefort_coordinator.context import Coordinator
+    from kubefort_coordinator.core.context import Coordinator
 
     from tests.support.coordinator.fakes import bundle
 

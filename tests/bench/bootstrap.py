@@ -27,7 +27,7 @@ import sys
 import time
 from typing import Any
 
-from kubefort_coordinator.clients.kubernetes.client import FIELD_MANAGER
+from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort_agent.host.hold import held
-from kubefort_coordinator.agents.traffic_pause import UNDER_WAY_S
-from kubefort_coordinator.clients.etcd.client import EtcdClient
+from kubefort_coordinator.core.agents.traffic_pause import UNDER_WAY_S
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 
 from tests.support.servers.etcd import Members
 from tests.support.servers.processes import eventually

@@ -16,8 +16,8 @@ from typing import Any
 
 import grpc.aio
 import psutil
-from kubefort_coordinator.daemon.port import _OPTIONS
-from kubefort_coordinator.util import memory
+from kubefort_coordinator.core.daemon.port import _OPTIONS
+from kubefort_coordinator.core.util import memory
 
 from tests.support.pdeathsig import MORTAL
 

@@ -15,9 +15,8 @@ from kubefort.config import loader, manifests
 from kubefort.errors import KubefortError
 from kubefort.model.bundle import MANIFEST, read_manifest
 from kubefort_agent.vip import auth, codec
-from kubefort_coordinator.cluster import backup_file
-from kubefort_coordinator.daemon import backup
-from kubefort_coordinator.util import encryption
+from kubefort_coordinator.core.util import encryption
+from kubefort_coordinator.features.backups import backup, backup_file
 from msgspec import inspect
 
 from tests.fuzz.inputs import TEXTS, VALID, Inputs

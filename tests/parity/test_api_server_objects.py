@@ -14,10 +14,10 @@ from kubefort.errors import Unavailable
 from kubefort.model.cluster import Taint
 from kubefort.model.spec import Node
 from kubefort.system.process import run
-from kubefort_coordinator.clients.kubernetes.client import ApiError
-from kubefort_coordinator.clients.kubernetes.install import install
-from kubefort_coordinator.clients.kubernetes.node_labels import node_patch
-from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError
+from kubefort_coordinator.core.clients.kubernetes.install import install
+from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
+from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 
 from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
 from tests.support.parity import sample

@@ -10,7 +10,7 @@ import yaml
 from kubefort.errors import KubefortError
 from kubefort.kubeadm import hardening
 from kubefort.model.cluster import Cluster
-from kubefort_coordinator.clients.kubernetes.client import ApiError
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 
 from tests.lab.artifacts import PACKAGED, minor
 from tests.support.parity.api_server import api_server

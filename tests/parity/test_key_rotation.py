@@ -26,14 +26,13 @@ from kubefort_agent.components import Context, component
 from kubefort_agent.host import CoordinatorSource, Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Resource, Secret
-from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.phase import DONE, Phase
-from kubefort_coordinator.operations.certs import rotate
-from kubefort_coordinator.operations.certs import rotate_workloads as readers
-from kubefort_coordinator.operations.certs.rotate import CompleteRotation, RecordKeyStep
-from kubefort_coordinator.phases import old_keys
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE, Phase
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.features.certificates import old_keys, rotate
+from kubefort_coordinator.features.certificates import rotate_workloads as readers
+from kubefort_coordinator.features.certificates.rotate import CompleteRotation, RecordKeyStep
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
 from tests.support.parity import sample

@@ -13,7 +13,7 @@ from kubefort_agent import desired
 from kubefort_agent.host import CoordinatorSource, Host
 from kubefort_agent.host.facts import HostFacts
 from kubefort_agent.resources import CertificateFiles, Kubeconfig, Secret
-from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.core.pki.keystore import Pki
 
 from tests.lab.artifacts import fetch_binaries
 from tests.lab.shell import run

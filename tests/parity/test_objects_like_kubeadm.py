@@ -12,7 +12,7 @@ from kubefort.config import config_fields
 from kubefort.kubeadm.certificates import CA_FILES
 from kubefort.model.spec import NodeSpec
 from kubefort.model.versions import parse, rules
-from kubefort_coordinator.clients.kubernetes.objects import addon_objects, cluster_objects
+from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 
 from tests.support.parity.compare import differences, pruned, without
 from tests.support.parity.known_differences import expected

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kubefort_coordinator.clients.etcd import snapshot_contents
-from kubefort_coordinator.clients.etcd.client import EtcdClient
-from kubefort_coordinator.clients.etcd.snapshots import save
-from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
+from kubefort_coordinator.core.pki.keystore import Pki
+from kubefort_coordinator.features.backups import snapshot_contents
+from kubefort_coordinator.features.backups.snapshot_files import save
 
 from tests.lab.artifacts import CURRENT
 from tests.support.parity.api_server import api_server

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from kubefort_coordinator.clients.kubernetes import apis, metrics, workloads
-from kubefort_coordinator.cluster.health import addons, nodes
+from kubefort_coordinator.core.clients.kubernetes import apis, metrics, workloads
+from kubefort_coordinator.features.addons import readiness as addons
+from kubefort_coordinator.features.health import nodes
 
 from tests.lab.artifacts import CURRENT, OLDEST
 from tests.support.parity.api_server import ApiServer, api_server

@@ -53,14 +53,16 @@ CORES = (
     Core("VRRP state machine", "agent/kubefort_agent/vip/machine.py", "vip/test_machine*.py"),
     Core(
         "quorum guard",
-        "coordinator/kubefort_coordinator/clients/etcd/quorum.py",
+        "coordinator/kubefort_coordinator/core/clients/etcd/quorum.py",
         "coordinator/clients/etcd/test_quorum.py",
     ),
     Core(
         "versions", "proto/kubefort/model/versions.py", "shared/model/test_versions.py shared/kubeadm/test_upgrades.py"
     ),
     Core("skew", "proto/kubefort/kubeadm/upgrades.py", "shared/kubeadm/test_upgrades.py"),
-    Core("phase runner", "coordinator/kubefort_coordinator/engine/runner.py", "coordinator/engine/test_runner*.py"),
+    Core(
+        "phase runner", "coordinator/kubefort_coordinator/core/engine/runner.py", "coordinator/engine/test_runner*.py"
+    ),
     Core("resources' diffs", "agent/kubefort_agent/resources/*.py", "agent/resources/test_*.py", "diff"),
 )
 

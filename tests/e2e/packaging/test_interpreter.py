@@ -15,7 +15,7 @@ from cyclonedx.validation.json import JsonStrictValidator
 from kubefort import __version__
 from kubefort.config.template import defaults
 from kubefort.model.power import Bmc
-from kubefort_coordinator.clients.bmc.call import Request
+from kubefort_coordinator.features.power.bmc.call import Request
 
 import build
 import wheels
@@ -41,7 +41,7 @@ import asyncio, http.server, pathlib, ssl, threading
 from kfctl.bundle import download
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import S3
-from kubefort_coordinator.clients.s3 import Bucket
+from kubefort_coordinator.features.backups.s3 import Bucket
 
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
@@ -126,7 +126,7 @@ def test_the_bmc_client_switches_an_emulator(root: Path, tmp_path: Path, protoco
         code = f"""
 import asyncio
 from kubefort.model.power import Bmc
-from kubefort_coordinator.clients.bmc.call import Request, call
+from kubefort_coordinator.features.power.bmc.call import Request, call
 reading = asyncio.run(call({request!r}))
 print(reading.host_state, reading.message)
 """

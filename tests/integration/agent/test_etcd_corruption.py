@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.crash_signatures import explain, termination_log
-from kubefort_coordinator.clients.etcd.client import EtcdClient
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 
 from tests.lab import debian
 from tests.support.servers.ca import CertificateAuthority

@@ -19,8 +19,8 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.resources import EtcdOrigin, restore_check
 from kubefort_agent.resources.base import ResourceError
-from kubefort_coordinator.clients.etcd.client import EtcdClient
-from kubefort_coordinator.clients.etcd.snapshots import save
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
+from kubefort_coordinator.features.backups.snapshot_files import save
 
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members

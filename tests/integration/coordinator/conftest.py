@@ -11,9 +11,9 @@ import pytest
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.service.agent import Agent
-from kubefort_coordinator.cluster.health.host_health import not_converged
-from kubefort_coordinator.engine.phase import Outcome, Phase, Wait
-from kubefort_coordinator.engine.runner import Runner
+from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.engine.phase import Outcome, Phase, Wait
+from kubefort_coordinator.core.engine.runner import Runner
 
 from tests.support.coordinator.agent import NOTHING, Checks, no_checks
 from tests.support.coordinator.records import CLUSTER
@@ -63,8 +63,8 @@ def short_polls(monkeypatch: pytest.MonkeyPatch) -> None:
         return dataclasses.replace(outcome, retry_after=POLL_S) if isinstance(outcome, Wait) else outcome
 
     monkeypatch.setattr(Runner, "_once", sooner)
-    monkeypatch.setattr("kubefort_coordinator.rollout.gate.POLL_INTERVAL_S", POLL_S)
-    monkeypatch.setattr("kubefort_coordinator.cluster.health.host_health.SETTLED_S", POLL_S)
+    monkeypatch.setattr("kubefort_coordinator.core.rollout.gate.POLL_INTERVAL_S", POLL_S)
+    monkeypatch.setattr("kubefort_coordinator.core.checks.host_health.SETTLED_S", POLL_S)
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import pytest
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import max_unavailable_count
-from kubefort_coordinator.api import access
-from kubefort_coordinator.api.control import Control
+from kubefort_coordinator.core.api import access
+from kubefort_coordinator.core.api.control import Control
 
 from tests.fuzz import parsers, rpcs
 

@@ -20,10 +20,10 @@ from kubefort_agent.components.vip import vip_file
 from kubefort_agent.reconcile.report import Report
 from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.vip import client
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
 from tests.support.netns.traffic import serve, traffic

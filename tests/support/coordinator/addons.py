@@ -18,12 +18,12 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ApplyArguments, OperationState, Plan
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import files, process
-from kubefort_coordinator.cluster.addons import drift
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine import planner
-from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations import registry
-from kubefort_coordinator.state.records import ClusterRecord
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import planner
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations import registry
+from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.features.addons import drift
 
 from tests.lab.artifacts import CURRENT
 from tests.support.parity.api_server import ApiServer

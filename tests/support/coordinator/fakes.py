@@ -14,9 +14,9 @@ from kubefort.etcd.rpc_pb2 import KeyValue
 from kubefort.kubeadm.names import OWN_PROXY
 from kubefort.model.connectivity import NAMESPACE
 from kubefort.system import files
-from kubefort_coordinator.clients.etcd.client import Member, MemberStatus, NotInSync
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state.records import HostRecord
+from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus, NotInSync
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import HostRecord
 
 ARTIFACTS = {
     "binary": ("kubelet", "kubectl", "kubeadm", "crictl", "etcd", "etcdutl", "kube-apiserver", "kube-scheduler"),

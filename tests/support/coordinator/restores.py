@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from kubefort.model.operation import ConfirmRestoreArguments, OperationState
-from kubefort_coordinator.daemon.backup import write as write_backup
+from kubefort_coordinator.core.util import encryption
+from kubefort_coordinator.features.backups.backup import write as write_backup
 from kubefort_coordinator.main import restore_backup
-from kubefort_coordinator.util import encryption
 
 from tests.support.coordinator.running import Running
 

@@ -10,11 +10,11 @@ from typing import ClassVar
 
 from kubefort.model.document import Document
 from kubefort.model.operation import OperationState
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.operation import OperationType
-from kubefort_coordinator.engine.phase import DONE, Outcome, Phase
-from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 
 
 class Arguments(Document, frozen=True):

@@ -15,7 +15,7 @@ from kubefort.model.operation import BootstrapArguments, GateSettings, Operation
 from kubefort.model.status import Event
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.api.transport.limits import Limits
+from kubefort_coordinator.core.api.transport.limits import Limits
 
 from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.world import LONG, Host, World

@@ -9,8 +9,8 @@ import yaml
 from kubefort.model.cluster import Cluster
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.status import Facts, NodeStatus, ServiceAddressStatus
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
 from msgspec.structs import replace
 
 POOL = ServiceLoadBalancer(("192.0.2.200-192.0.2.203",))

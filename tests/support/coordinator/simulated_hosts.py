@@ -13,11 +13,11 @@ from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.vip import HealthStatus, VipStatus
 from kubefort.system.retry import within
-from kubefort_coordinator.clients.etcd.client import Member, MemberStatus
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.engine.runner import Runner
-from kubefort_coordinator.operations.registry import OPERATION_TYPES, interruption
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
 
 from tests.support.vip.status import ACTIVE, BACKUP
 

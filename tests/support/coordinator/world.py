@@ -33,11 +33,11 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
-from kubefort_coordinator.api.transport.limits import Limits
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.daemon.server import Server
+from kubefort_coordinator.core.api.transport.limits import Limits
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.util import background
 from kubefort_coordinator.main import setup
-from kubefort_coordinator.util import background
 
 LONG = 120.0
 POLL_S = 0.05

@@ -10,9 +10,9 @@ from kubefort.model.spec import EtcdMembership
 from kubefort.model.status import Facts
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort_coordinator.clients.etcd.client import Member
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 
 from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle
 

@@ -42,9 +42,9 @@ async def _serve(work: Coroutine[Any, Any, None], answer: Callable[[str], object
 async def coordinator(directory: Path) -> None:
     """Run the coordinator's real main loop, with fakes for the Kubernetes API and for the cluster's own etcd."""
     import kubefort_coordinator.main  # noqa: F401 - loads what the real process loads, and configures gRPC
-    from kubefort_coordinator.context import Coordinator
-    from kubefort_coordinator.daemon.leadership import LeaderElection
-    from kubefort_coordinator.state.store import Store
+    from kubefort_coordinator.core.context import Coordinator
+    from kubefort_coordinator.core.state.store import Store
+    from kubefort_coordinator.features.replication.leadership import LeaderElection
 
     from tests.support.fleet.cluster import fakes
 
@@ -82,7 +82,7 @@ async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:
     from kubefort.v1 import fleet_pb2
     from kubefort_agent.host import Host
     from kubefort_agent.service.pace import Pace
-    from kubefort_coordinator.agents.pacing import pace_for
+    from kubefort_coordinator.core.agents.pacing import pace_for
 
     from tests.support.fleet.agents import SimulatedFleet
     from tests.support.fleet.cluster import OLD, PLANES, address_of

@@ -25,8 +25,8 @@ from kubefort.model.cluster import StoreKind
 from kubefort.model.coordinators import Coordinators
 from kubefort.pki import identity
 from kubefort.system import paths
-from kubefort_coordinator.context import Coordinator
-from kubefort_coordinator.daemon.replica import move
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.replication.replica import move
 from kubefort_coordinator.main import setup
 
 from tests.support.fleet.cluster import HOST_SUBNET, populate

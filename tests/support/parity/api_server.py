@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort_coordinator.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
 from tests.lab.artifacts import fetch_binaries
 from tests.support.servers.ca import CertificateAuthority

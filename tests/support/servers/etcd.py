@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kubefort_coordinator.clients.etcd.client import EtcdClient
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 
 from tests.support.servers import binaries
 from tests.support.servers.ca import CertificateAuthority

@@ -36,8 +36,8 @@ from kubefort_agent.resources import (
     Unit,
 )
 from kubefort_agent.runmodes import RUN_MODES
-from kubefort_coordinator.clients.kubernetes.objects.configuration import cluster_configuration
-from kubefort_coordinator.operations.reconfigure.settings import restarted_by
+from kubefort_coordinator.core.clients.kubernetes.objects.configuration import cluster_configuration
+from kubefort_coordinator.features.reconfigure.settings import restarted_by
 
 from tests.support import cis
 from tests.support.agent.certificates import CA, Signer

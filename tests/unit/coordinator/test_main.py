@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from kubefort.pki import identity
-from kubefort_coordinator.context import Coordinator
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.main import main, setup
 
 

@@ -18,8 +18,8 @@ PACKAGES = ("kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl")
 NOT_DOCUMENTS = {
     "kfctl.bundle.registry",  # defined by the OCI specifications
     "kubefort.system.signatures",  # defined by Sigstore
-    "kubefort_coordinator.clients.kubernetes.releases",  # defined by Helm
-    "kubefort_coordinator.api.auditing",  # reads one field of any operation's arguments
+    "kubefort_coordinator.features.addons.releases",  # defined by Helm
+    "kubefort_coordinator.core.api.auditing",  # reads one field of any operation's arguments
     # never leave the memory of kubefort-vip
     *(f"kubefort_agent.vip.{name}" for name in ("auth", "codec", "group", "health", "machine", "netlink", "report")),
     *(f"kubefort_agent.vip.{name}" for name in ("sockets", "connections", "flow_messages", "services.election")),

@@ -15,7 +15,7 @@ from kubefort.model.health import Reason
 from kubefort.model.overview import HostOverview, Overview, ServiceAddressOverview
 from kubefort.model.service_addresses import AddressPool, ServiceLoadBalancer
 from kubefort.model.status import BgpFailure, BgpSession, BgpStatus
-from kubefort_coordinator.daemon.metrics.hosts import bgp_samples
+from kubefort_coordinator.features.metrics.hosts import bgp_samples
 from msgspec.structs import replace
 
 from tests.support.kfctl.fake_coordinator import operation

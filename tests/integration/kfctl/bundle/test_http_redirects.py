@@ -9,7 +9,7 @@ import pytest
 from kfctl.bundle import download
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.cluster import S3
-from kubefort_coordinator.clients.s3 import Bucket
+from kubefort_coordinator.features.backups.s3 import Bucket
 
 from tests.support.servers.registry import KeyPair, Reply, Request, Server, redirect, serving
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from kubefort_agent.preflight.registry import checkers
-from kubefort_coordinator.cluster.preflight import COMPARISONS
+from kubefort_coordinator.core.checks.preflight import COMPARISONS
 
 from tests.support.paths import REPOSITORY
 

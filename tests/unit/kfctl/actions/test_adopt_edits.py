@@ -15,7 +15,7 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster, Volume
 from kubefort.model.operation import AdoptArguments
 from kubefort.model.spec import Artifact
-from kubefort_coordinator.operations.lifecycle.adopt import require_same_images
+from kubefort_coordinator.features.adopt.operation import require_same_images
 
 from tests.support.kfctl.kubeadm import found
 

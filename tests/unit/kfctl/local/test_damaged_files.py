@@ -12,7 +12,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.pki.identity import new_key
 from kubefort.system import files, paths
-from kubefort_coordinator.state.store.sqlite import SqliteStore
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 from tests.support.damage import DAMAGES
 

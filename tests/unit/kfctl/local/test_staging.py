@@ -12,8 +12,8 @@ from kfctl.local import staging
 from kubefort.errors import InvalidInput
 from kubefort.model.overview import Overview
 from kubefort.system import files, paths
-from kubefort_coordinator.artifacts.bundles import Bundles
-from kubefort_coordinator.artifacts.uploads import UPLOADS, Uploads
+from kubefort_coordinator.core.artifacts.bundles import Bundles
+from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
 
 from tests.support.coordinator.fakes import bundle
 

@@ -13,7 +13,7 @@ import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort_coordinator.pki.keystore import Pki
+from kubefort_coordinator.core.pki.keystore import Pki
 
 
 @pytest.mark.parametrize("algorithm", ["ECDSA-P256", "RSA-2048"])

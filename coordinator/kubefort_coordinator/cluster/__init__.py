@@ -1,1 +1,0 @@
-"""Queries and actions on the running cluster."""

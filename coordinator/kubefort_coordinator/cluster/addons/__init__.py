@@ -1,1 +1,0 @@
-"""Install, check and prune the add-ons of cluster.yaml."""

@@ -1,1 +1,0 @@
-"""Unattended fencing: the evidence about a missing host, and the pure decision."""

@@ -1,1 +1,0 @@
-"""Background loops that act without a request from an operator."""

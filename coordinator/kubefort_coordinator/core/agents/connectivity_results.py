@@ -1,0 +1,76 @@
+"""What the connectivity checks have found on each node. Kept in memory only; see cluster/connectivity."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Literal
+
+from kubefort.model.connectivity import Step
+from kubefort_coordinator.core.util.budget import Budget
+
+Kind = Literal["failed", "slow", "refused"]
+"""There is evidence of a fault; or time ran out on a busy host; or a policy or a limit did not allow the step."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A step that did not pass. `cause` is what the node's agent has found."""
+
+    step: Step
+    kind: Kind
+    detail: str
+    cause: str = ""
+
+
+@dataclass(frozen=True)
+class Result:
+    """One check of one node. `at` is when it began, in monotonic seconds. Other steps were left out."""
+
+    worked: tuple[Step, ...]
+    faults: tuple[Fault, ...]
+    at: float = 0.0
+    boot_id: str = ""
+
+    @property
+    def open(self) -> tuple[Fault, ...]:
+        """The faults that another check may clear."""
+        return tuple(each for each in self.faults if each.kind != "refused")
+
+    def broken(self, needed: Collection[Step]) -> Fault | None:
+        """Return the first open fault in one of these steps."""
+        return next((each for each in self.open if each.step in needed), None)
+
+
+@dataclass
+class ConnectivityResults:
+    """The last result of each node, and the limits on new checks.
+
+    Attributes:
+        runs: The names of the checks in progress. All other objects in the namespace are leftovers.
+        has_leftovers: Whether there may be any.
+        requests: The checks that `kfctl doctor` may start: six a minute.
+    """
+
+    by_node: dict[str, Result] = field(default_factory=dict)
+    runs: set[str] = field(default_factory=set)
+    has_leftovers: bool = True
+    requests: Budget = field(default_factory=lambda: Budget(0.1, 10))
+    at_once: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(8))
+
+    def put(self, node: str, result: Result) -> None:
+        """Keep a result unless a later one is known. A check that was too slow does not clear a failure."""
+        before = self.by_node.get(node)
+        if before is not None and before.at > result.at:
+            return
+        is_slow = any(each.kind == "slow" for each in result.faults)
+        if before is not None and before.boot_id == result.boot_id and is_slow:
+            decided = {*result.worked, *(each.step for each in result.faults if each.kind != "slow")}
+            if kept := tuple(each for each in before.faults if each.kind == "failed" and each.step not in decided):
+                result = Result(result.worked, (*kept, *result.faults), result.at, result.boot_id)
+        self.by_node[node] = result
+
+    def passes(self, node: str, needed: Collection[Step]) -> bool:
+        """Return whether the node was checked, and has no open fault in these steps."""
+        return node in self.by_node and self.by_node[node].broken(needed) is None

@@ -1,0 +1,89 @@
+"""Relay logs from an agent to an operator. There is no buffer: a chunk is read once the previous one is delivered."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from dataclasses import dataclass, field
+
+from kubefort.errors import InvalidInput, KubefortError, Unavailable
+from kubefort.model import document
+from kubefort.model.log import LogQuery
+from kubefort.model.text import one_line
+from kubefort.system.retry import within
+from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
+from kubefort_coordinator.core.util.notifier import Notifier
+
+RESPONSE_TIMEOUT_S = 30.0
+"""Seconds that an agent may take to start sending."""
+
+
+@dataclass(eq=False)
+class LogRequest:
+    """One request for logs. `source` resolves to the agent's stream once the agent responds."""
+
+    host: str
+    query: LogQuery
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
+    source: asyncio.Future[AsyncIterator[SendLogRequest]] = field(
+        default_factory=lambda: asyncio.get_running_loop().create_future()
+    )
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def question(self) -> ReadLog:
+        return ReadLog(id=self.id, query=document.encode(self.query))
+
+
+class LogRelay:
+    """Matches operators' log requests with agents' streams. `notifier` wakes a host's stream for a new request."""
+
+    def __init__(self, notifier: Callable[[str], Notifier]) -> None:
+        self._notifier = notifier
+        self._relays: dict[str, LogRequest] = {}
+
+    def pending(self, host: str) -> list[LogRequest]:
+        """Return the requests that a host has not yet responded to."""
+        return [each for each in self._relays.values() if each.host == host and not each.source.done()]
+
+    async def read(self, host: str, query: LogQuery) -> AsyncGenerator[bytes, None]:
+        """Yield chunks of encoded log lines. Raises the agent's error, or Unavailable if the agent disconnects."""
+        relay = LogRequest(host, query)
+        self._relays[relay.id] = relay
+        self._notifier(host).notify()
+        try:
+            async for message in await _wait_for_stream(relay):
+                if message.lines:
+                    yield message.lines
+                if message.error:
+                    said = one_line("; ".join(filter(None, (message.error, message.hint))))
+                    raise KubefortError(
+                        f'the agent on {host} cannot read the log: "{said}"',
+                        f"run `journalctl -u kubefort-agent` on {host}",
+                    )
+                if message.done:
+                    return
+            raise Unavailable(f"the agent on {host} disconnected while sending logs", "try again")
+        finally:
+            relay.over.set()
+            del self._relays[relay.id]
+
+    async def take(self, host: str, messages: AsyncIterator[SendLogRequest]) -> None:
+        """Pass an agent's stream to the reader that requested it. Return when the reader is done."""
+        first = await anext(messages, None)
+        relay = self._relays.get(first.id) if first is not None else None
+        if relay is None or relay.host != host or relay.source.done():
+            raise InvalidInput("this log request is unknown or no longer pending")
+        relay.source.set_result(messages)
+        await relay.over.wait()
+
+
+async def _wait_for_stream(relay: LogRequest) -> AsyncIterator[SendLogRequest]:
+    try:
+        return await within(RESPONSE_TIMEOUT_S, relay.source)
+    except TimeoutError as error:
+        raise Unavailable(
+            f"the agent on {relay.host} did not respond within {RESPONSE_TIMEOUT_S:.0f} s",
+            f"run `systemctl status kubefort-agent` on {relay.host}",
+        ) from error

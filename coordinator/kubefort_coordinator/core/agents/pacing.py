@@ -1,0 +1,83 @@
+"""How often the workers of a large fleet ping, report and reconnect, so that the total does not grow with the fleet."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort_coordinator.core.state.records import Records
+
+SMALL_FLEET = 250
+"""Up to this number of workers, all agents keep their default intervals."""
+PINGS_PER_S, REPORTS_PER_S, CONNECTS_PER_S = 80.0, 15.0, 150.0
+"""What all workers together send, until the intervals reach their maximum."""
+MAX_PING_S, MAX_REPORT_S, MAX_SPREAD_S = 60.0, 300.0, 120.0
+DEFAULT_PING_S, PING_TIMEOUT_S = 10.0, 5.0
+
+
+@dataclass(frozen=True)
+class Pace:
+    """The fields of the message Pace in fleet.proto. With 0, an agent keeps its default."""
+
+    ping_s: float = 0.0
+    report_s: float = 0.0
+    spread_s: float = 0.0
+
+    @property
+    def keepalive_s(self) -> int:
+        """The interval of the TCP keepalives that the coordinator's kernel sends to the host's."""
+        return max(1, round(self.ping_s / 10))
+
+
+def pace_for(workers: int) -> Pace:
+    """Return the pace of each of this many workers."""
+    if workers <= SMALL_FLEET:
+        return Pace()
+    return Pace(
+        min(workers / PINGS_PER_S, MAX_PING_S),
+        min(workers / REPORTS_PER_S, MAX_REPORT_S),
+        min(workers / CONNECTS_PER_S, MAX_SPREAD_S),
+    )
+
+
+def silence_limit(ping_s: float) -> float:
+    """Return the seconds without a byte after which an agent that says it pings at this interval counts as gone."""
+    return (min(ping_s, MAX_PING_S) if ping_s > DEFAULT_PING_S else DEFAULT_PING_S) + PING_TIMEOUT_S  # also for NaN
+
+
+class Pacing:
+    """Knows the workers and their addresses. Only the first question reads every host record."""
+
+    def __init__(self, records: Records) -> None:
+        self._records = records
+        self._address_of: dict[str, str] = {}
+        self._addresses: set[str] = set()
+        self._stale: set[str] | None = None
+        records.watchers.append(self._changed)
+
+    def workers(self) -> Pace:
+        """Return the current pace of workers."""
+        self._refresh()
+        return pace_for(len(self._address_of))
+
+    def of(self, host: str) -> Pace:
+        """Return the pace of a host. Control-plane hosts always keep the defaults."""
+        pace = self.workers()
+        return pace if host in self._address_of else Pace()
+
+    def is_worker_address(self, address: str) -> bool:
+        self._refresh()
+        return address in self._addresses
+
+    def _changed(self, kind: str, name: str) -> None:
+        if kind == "host" and self._stale is not None:
+            self._stale.add(name)
+
+    def _refresh(self) -> None:
+        names = {host.name for host in self._records.hosts()} if self._stale is None else self._stale
+        self._stale = set()
+        for name in names:
+            self._addresses.discard(self._address_of.pop(name, ""))
+            if (host := self._records.host(name)) is not None and host.role != CONTROL_PLANE:
+                self._address_of[name] = host.address
+                self._addresses.add(host.address)

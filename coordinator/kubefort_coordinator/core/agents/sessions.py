@@ -1,0 +1,176 @@
+"""Each agent's connection state and latest status. Kept in memory only, because agents resend it on connecting."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import msgspec
+from kubefort.model import reasons
+from kubefort.model.status import NodeStatus
+from kubefort.model.text import quoted
+from kubefort_coordinator.core.agents.pacing import DEFAULT_PING_S, Pace
+from kubefort_coordinator.core.util.notifier import Notifier
+
+SILENT_S = 0.4
+"""A host whose kernel is this late with an acknowledgement has missed a TCP keepalive."""
+NOTIFY_S_PER_HOST = 0.25 / 5000
+"""In a large fleet, changes are announced together after this delay, because each waiter looks at every host."""
+
+
+@dataclass(slots=True)
+class AgentSession:
+    """The latest information about a host's agent.
+
+    Attributes:
+        disconnected_at: When the agent last disconnected, in monotonic seconds.
+        last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
+        latest_time: The latest time that the host's clock has shown in a report; see controllers/clock.py.
+        source: The IP address from which the agent last connected.
+        is_current: Whether `status` arrived after the agent last connected.
+        refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
+        trusts: The digest of the CA bundle with which the agent last connected.
+        paced: Whether the agent was told to report only changes.
+        reports: How many statuses the agent has sent. Pings do not count.
+        asked: How often the coordinator has asked for a status that was not due.
+        drift_repairs: The number of DriftRepaired events that the agent sent to this coordinator.
+        kernel_overdue_s: See Connection.kernel_overdue_s, for the agent's newest connection.
+    """
+
+    disconnected_at: float
+    connections: int = 0
+    last_seen: float = 0.0
+    latest_time: float = 0.0
+    status: NodeStatus | None = None
+    source: str = ""
+    is_current: bool = False
+    refused: str = ""
+    refused_hint: str = ""
+    trusts: str = ""
+    paced: bool = False
+    asked: int = 0
+    reports: int = 0
+    drift_repairs: int = 0
+    kernel_overdue_s: Callable[[], float] = float
+    _seen_at: float = 0.0
+
+    def saw(self, now: float) -> None:
+        self.last_seen, self._seen_at = now, time.monotonic()
+
+    def heard(self, now: float) -> None:
+        """Count a ping of an agent that reports only changes as a repetition of its status.
+
+        The host's time advances too, so that its difference from `last_seen` remains the clock skew.
+        """
+        if self.status is not None and (passed := time.monotonic() - self._seen_at) >= DEFAULT_PING_S:
+            facts = self.status.facts
+            facts = msgspec.structs.replace(facts, time=facts.time and facts.time + passed)
+            self.status = msgspec.structs.replace(self.status, facts=facts)
+            self.saw(now)
+
+
+def _stable_fields(status: NodeStatus) -> NodeStatus:
+    """Return the status without the fields that change in every report."""
+    return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={}, busy=False)
+
+
+class AgentSessions:
+    """Keeps an AgentSession per host, and notifies `changed` of every change."""
+
+    def __init__(
+        self, changed: Notifier, clock: Callable[[], float] = time.time, pace: Callable[[str], Pace] = lambda _: Pace()
+    ) -> None:
+        self._changed, self._pace = changed, pace
+        self._clock = clock
+        self._started = time.monotonic()
+        self._hosts: dict[str, AgentSession] = {}
+        self.troubled: set[str] = set()  # disconnected, or reported an unhealthy component, since the last good status
+
+    def session(self, host: str) -> AgentSession:
+        return self._hosts.get(host) or self._hosts.setdefault(host, AgentSession(self._started))
+
+    def _notify(self, host: str) -> None:
+        if self._pace(host).spread_s:
+            self._changed.notify_within(NOTIFY_S_PER_HOST * len(self._hosts))
+        else:
+            self._changed.notify()
+
+    @property
+    def connected_count(self) -> int:
+        """The number of connected hosts."""
+        return sum(session.connections > 0 for session in self._hosts.values())
+
+    def disconnected_for(self, host: str) -> float:
+        """Return the seconds since a host disconnected, at most since this coordinator started. 0 if connected.
+
+        The time for which a worker of a large fleet may wait before it reconnects does not count.
+        """
+        return 0.0 if self.session(host).connections else max(self._overdue_s(host), 1e-6)
+
+    def is_overdue(self, host: str) -> bool:
+        """Return whether a host is disconnected, and is not just a large fleet's worker that waits to reconnect."""
+        return not self.session(host).connections and (not self._pace(host).spread_s or self._overdue_s(host) > 0)
+
+    def answers(self, host: str) -> bool:
+        """Return whether a host is connected, and its kernel has acknowledged the last TCP keepalive."""
+        session = self.session(host)
+        return session.connections > 0 and session.kernel_overdue_s() < SILENT_S
+
+    def _overdue_s(self, host: str) -> float:
+        session, pace = self.session(host), self._pace(host)
+        excused = pace.spread_s + (0.0 if session.last_seen else pace.ping_s)  # it may still wait for a dead leader
+        return time.monotonic() - session.disconnected_at - excused
+
+    def connected(self, host: str) -> AgentSession:
+        """Count a connection. Pass the returned session to `disconnected`."""
+        session = self.session(host)
+        session.connections += 1
+        session.is_current = False
+        session.saw(self._clock())
+        self._notify(host)
+        return session
+
+    def disconnected(self, host: str, counted: AgentSession | None = None) -> None:
+        """Count a disconnect on `counted`, so that it does not affect the new session of a host that has rejoined."""
+        session = counted or self.session(host)
+        session.connections -= 1
+        session.disconnected_at = time.monotonic()
+        self.troubled.add(host)
+        self._notify(host)
+
+    def status(self, host: str, status: NodeStatus) -> None:
+        """Store a status. Notify only if it changed, because most reports repeat the previous one."""
+        session = self.session(host)
+        differs = (
+            session.status is None or not session.is_current or _stable_fields(status) != _stable_fields(session.status)
+        )
+        session.status, session.reports, session.is_current = status, session.reports + 1, True
+        session.latest_time = max(session.latest_time, status.facts.time)
+        session.saw(self._clock())
+        (self.troubled.discard if status.healthy else self.troubled.add)(host)
+        if differs:
+            self._notify(host)
+
+    def forget(self, host: str) -> None:
+        self._hosts.pop(host, None)
+        self.troubled.discard(host)
+        self._changed.notify()
+
+    def not_converged(self, name: str, generation: int) -> str:
+        """Return "" if the host has converged to this generation, otherwise a text that completes "waiting for"."""
+        session = self.session(name)
+        status = session.status
+        if status is None:
+            return f"{name} to report"
+        if status.observed_generation > generation:
+            return f"{name} to apply generation {generation} (it reports the newer {status.observed_generation})"
+        if status.observed_generation < generation:
+            return f"{name} to apply generation {generation}" + ("" if session.connections else " (not connected)")
+        if status.converged:
+            return ""
+        bad = [f"{each.name}: {each.message}" for each in status.conditions if not each.ok]
+        pending = status.pending[: max(0, 3 - len(bad))]
+        text = "; ".join((*bad[:3], *(each.message for each in pending))) or "to converge"
+        has_diff = any(each.reason not in (reasons.APPLYING, reasons.COMPARING) for each in pending)
+        return quoted(name, text) if has_diff else f"{name}: {text}"

@@ -1,0 +1,126 @@
+"""Notice when two machines use the client certificate of one host, and then believe neither.
+
+An agent closes its stream before it opens the next. The coordinator can still see both for some seconds, after a power
+loss or a network failure, so an overlap alone proves nothing: it only delays the host's status. These are proof:
+
+- The older stream answers a question that it got after the newer one opened.
+- The older stream outlasts the time in which a dead connection is closed.
+- The host has so many streams, connections or calls that its quota admits no further stream.
+- A key that a renewal has replaced opens a stream, or the host asks for a new key outside a rotation of the fleet CA.
+
+The finding is stored, and only revoking the host clears it, because the copy of the key still exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from kubefort.model.status import NodeStatus
+from kubefort_coordinator.core.agents.pacing import silence_limit
+from kubefort_coordinator.core.api.authorization import Caller
+from kubefort_coordinator.core.api.transport.connection import Connection
+from kubefort_coordinator.core.api.transport.metering import CONNECTION
+from kubefort_coordinator.core.context import Coordinator
+
+MAX_STREAMS = 4
+MARGIN_S = 5.0
+TICK_S = 1.0
+
+
+def mark(coordinator: Coordinator, name: str, evidence: str) -> None:
+    """Record that a host's identity is contested, unless that is known or the host was revoked."""
+    host = coordinator.records.host(name)
+    if host is not None and host.key_hashes and not host.contested:
+        coordinator.sessions.session(name).status = None
+        coordinator.publisher.update_host(name, contested=evidence)
+        message = f"two machines use the client certificate of {name}: {evidence}; run `kfctl node revoke {name}`"
+        coordinator.events.record(name, "IdentityContested", message, warning=True)
+
+
+def turned_away(coordinator: Coordinator, caller: Caller) -> None:
+    """Judge an agent whose stream was refused, for its key or because the host's quota is used up."""
+    host = coordinator.records.host(caller.name)
+    if host is not None and caller.key in host.key_hashes:
+        mark(coordinator, host.name, f"other connections or calls locked out the agent at {caller.address}")
+    elif host is not None and caller.key in host.replaced_keys:
+        mark(coordinator, host.name, f"a renewal replaced the key that the agent at {caller.address} still uses")
+
+
+@dataclass(eq=False, slots=True)
+class Stream:
+    """An open Connect call.
+
+    Attributes:
+        challenge: The ID of a health check that only this stream is asked for, while a newer one is open.
+        held: The last status that it sent while another stream was open.
+    """
+
+    connection: Connection
+    ping_s: float
+    challenge: str = ""
+    held: NodeStatus | None = None
+
+
+class Streams:
+    """The open streams of each host, oldest first. `accept` gets each status that can be believed."""
+
+    def __init__(self, coordinator: Coordinator, accept: Callable[[str, NodeStatus], None]) -> None:
+        self._coordinator, self._accept = coordinator, accept
+        self._open: dict[str, list[Stream]] = {}
+
+    @contextlib.contextmanager
+    def track(self, host: str, ping_s: float) -> Iterator[Stream]:
+        """Register the caller's stream for the duration of the block. `ping_s` is from its hello."""
+        stream, streams = Stream(CONNECTION.get(), ping_s), self._open.setdefault(host, [])
+        older = [each for each in streams if not each.connection.closed]
+        watch = asyncio.create_task(self._outlast(host, older[-1], stream)) if older else None
+        streams.append(stream)
+        try:
+            for each in older:
+                each.challenge = each.challenge or secrets.token_hex(8)
+                self._coordinator.publisher.notifier(host).notify()
+            if len(older) >= MAX_STREAMS:
+                self._mark(host, older[0], stream)
+                older[0].connection.close()  # so that the newcomer, which may be the real agent, is served
+            yield stream
+        finally:
+            if watch is not None:
+                watch.cancel()
+            streams.remove(stream)
+            if not streams:
+                del self._open[host]
+            elif len(streams) == 1:  # later, because the last one may be ending too
+                asyncio.get_running_loop().call_soon(self._release, host, streams[0])
+
+    def status(self, host: str, stream: Stream, status: NodeStatus) -> None:
+        """Accept a status, or hold it until its stream is the only one."""
+        stream.held = status
+        self._release(host, stream)
+
+    def answered(self, host: str, id: str) -> None:
+        """Check whether the answer to a health check comes from a stream that should be dead."""
+        streams = self._open.get(host, [])
+        for each in streams[:-1]:
+            if id and id == each.challenge:
+                self._mark(host, each, streams[-1])
+
+    def _release(self, host: str, stream: Stream) -> None:
+        if self._open.get(host) == [stream]:
+            status, stream.held, stream.challenge = stream.held, None, ""
+            record = self._coordinator.records.host(host)
+            if status and record and stream.connection.key in record.key_hashes and not record.contested:
+                self._accept(host, status)
+
+    async def _outlast(self, host: str, older: Stream, newer: Stream) -> None:
+        for _ in range(round(silence_limit(older.ping_s) + MARGIN_S)):
+            await asyncio.sleep(TICK_S)  # in steps, so that a stall of the coordinator counts as only one
+        if older in self._open[host] and not older.connection.closed:
+            self._mark(host, older, newer)
+
+    def _mark(self, host: str, older: Stream, newer: Stream) -> None:
+        addresses = f"{older.connection.address} and {newer.connection.address}"
+        mark(self._coordinator, host, f"agents at {addresses} were connected at the same time")

@@ -1,0 +1,379 @@
+"""The control service, which handles operator requests."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast, get_args
+
+import msgspec
+from kubefort.config.validation import check_host_name
+from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.kubeadm.certificates import certificate
+from kubefort.kubeadm.run_modes import require_run_mode
+from kubefort.model import cluster_shutdown, document, support
+from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S, includes
+from kubefort.model.addons import MAX_BYTES
+from kubefort.model.cluster import Role, Taint
+from kubefort.model.log import LogQuery
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import Overview
+from kubefort.pki import identity
+from kubefort.pki.ca import CERTIFICATE_LIFETIME
+from kubefort.system.retry import within
+from kubefort.v1 import control_pb2 as wire
+from kubefort.v1.control_pb2_grpc import ControlServiceServicer
+from kubefort_coordinator.core.api import bundle_admission
+from kubefort_coordinator.core.api.authorization import CALLER, role_of
+from kubefort_coordinator.core.api.overview import Overviews
+from kubefort_coordinator.core.checks import clocks, replication
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import node_of
+from kubefort_coordinator.core.engine import planner
+from kubefort_coordinator.core.engine.progress import differences
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations.registry import PLANNERS
+from kubefort_coordinator.core.pki import operators, users
+from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.util import memory, off_loop
+from kubefort_coordinator.features.backups import backup_coverage
+from kubefort_coordinator.features.etcd_repair import etcd_status
+from kubefort_coordinator.features.power import guards as power_guards
+from kubefort_coordinator.features.service_addresses import keys
+from kubefort_coordinator.features.shutdown import sequence as shutdown
+
+AUDIT_PAGE = 1000
+"""The largest number of audit entries in one response."""
+
+LIVENESS_TIMEOUT_S = 20.0
+"""Seconds that an agent has to acknowledge a pause. It finishes its current step first."""
+
+
+class Control(ControlServiceServicer):
+    """The control service. Only operators may call it."""
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        self._coordinator = coordinator
+        self._runner = runner
+        self._overviews = Overviews(coordinator, runner)
+
+    async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
+        kind = self._runner.kind(request.kind)
+        arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+        await kind.precheck(self._coordinator)
+        if await kind.live_check(arguments, self._coordinator):
+            unchanged = OperationState("", kind.name, kind.title(arguments), "succeeded", ())
+            return wire.StartOperationResponse(operation=document.encode(unchanged))
+        operator = f"operator/{CALLER.get().name}"
+        state = await off_loop.run(
+            lambda: self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
+        )
+        if request.dry_run:
+            found = await kind.live_warnings(arguments, self._coordinator)
+            state = msgspec.structs.replace(state, warnings=(*state.warnings, *found))
+        return wire.StartOperationResponse(operation=document.encode(state))
+
+    async def StartPlan(self, request: wire.StartPlanRequest, context: Any) -> wire.StartPlanResponse:
+        chosen = PLANNERS.get(request.kind)
+        if chosen is None:
+            raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(PLANNERS)}")
+        arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
+        if chosen.precheck:
+            await chosen.precheck(self._coordinator)
+        found = await chosen.live_warnings(arguments, self._coordinator) if chosen.live_warnings else ()
+        if request.dry_run:
+            plan = await planner.preview(chosen, arguments, self._runner, self._coordinator)
+        else:
+            operator = f"operator/{CALLER.get().name}"
+            plan = await off_loop.run(
+                lambda: planner.start(chosen, arguments, self._runner, self._coordinator, operator)
+            )
+        plan = msgspec.structs.replace(plan, warnings=(*plan.warnings, *found))
+        return wire.StartPlanResponse(plan=document.encode(plan))
+
+    async def WatchOperation(
+        self, request: wire.WatchOperationRequest, context: Any
+    ) -> AsyncIterator[wire.WatchOperationResponse]:
+        if request.once:
+            yield wire.WatchOperationResponse(operation=document.encode(self._runner.state(request.id)))
+        elif request.differences:
+            async for state, positions in differences(self._runner.watch(request.id)):
+                yield wire.WatchOperationResponse(operation=document.encode(state), positions=positions)
+        else:
+            async for state in self._runner.watch(request.id):
+                yield wire.WatchOperationResponse(operation=document.encode(state))
+
+    async def AbortOperation(self, request: wire.AbortOperationRequest, context: Any) -> wire.AbortOperationResponse:
+        state = self._runner.pause(request.id) if request.pause else self._runner.abort(request.id)
+        return wire.AbortOperationResponse(operation=document.encode(state))
+
+    async def ResumeOperation(self, request: wire.ResumeOperationRequest, context: Any) -> wire.ResumeOperationResponse:
+        state = self._runner.resume(request.id, tuple(request.ignored_checks))
+        return wire.ResumeOperationResponse(operation=document.encode(state))
+
+    async def ShutDownCluster(
+        self, request: wire.ShutDownClusterRequest, context: Any
+    ) -> AsyncIterator[wire.ShutDownClusterResponse]:
+        coordinator = self._coordinator
+        countdown = cluster_shutdown.countdown(request.seconds, request.left_s, now=coordinator.monotonic())
+        if request.dry_run:
+            yield wire.ShutDownClusterResponse(operation=document.encode(shutdown.plan(coordinator, countdown)))
+            return
+        coordinator.shutdown.begin(countdown, f"operator/{CALLER.get().name}")
+        async for state in shutdown.watch(coordinator):
+            yield wire.ShutDownClusterResponse(operation=document.encode(state))
+
+    async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
+        role = role_of(CALLER.get(), self._coordinator.records)
+        return await self._overviews.respond(request, may_start_pods=includes(role, "operator"))
+
+    def overview(self) -> Overview:
+        """Return the state of the cluster as one document."""
+        return self._overviews.overview()
+
+    async def GetEtcdStatus(self, request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
+        return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(self._coordinator)))
+
+    async def GetPower(self, request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:
+        check_host_name(request.name)
+        host = self._coordinator.records.require_host(request.name)
+        reading = await power_guards.require_reading(self._coordinator, host, "status")
+        return wire.GetPowerResponse(reading=document.encode(reading))
+
+    async def WatchEvents(
+        self, request: wire.WatchEventsRequest, context: Any
+    ) -> AsyncIterator[wire.WatchEventsResponse]:
+        last = 0
+        while True:
+            seen = self._coordinator.changed.count
+            for number, event in self._coordinator.records.events(last):
+                last = number
+                if request.host in ("", event.host):
+                    yield wire.WatchEventsResponse(event=document.encode(event))
+            if not request.follow:
+                return
+            await self._coordinator.changed.wait(seen)
+
+    async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
+        query = document.decode(request.query, LogQuery, "the log query")
+        if query.component == support.COMPONENT:
+            self._coordinator.records.require_host(request.host)
+        else:
+            require_run_mode(self._coordinator.publisher.spec(request.host), query.component)
+        if self._coordinator.sessions.session(request.host).connections <= 0:
+            raise Unavailable(
+                f"cannot read logs: the agent on {request.host} is not connected",
+                f"run `systemctl status kubefort-agent` on {request.host}",
+            )
+        async with contextlib.aclosing(self._coordinator.logs.read(request.host, query)) as batches:
+            async for lines in batches:
+                yield wire.ReadLogResponse(lines=lines)
+
+    async def CreateToken(self, request: wire.CreateTokenRequest, context: Any) -> wire.CreateTokenResponse:
+        if request.role not in get_args(Role):
+            raise InvalidInput(f"role {request.role!r} is not one of {', '.join(get_args(Role))}")
+        role = cast(Role, request.role)
+        if request.host:
+            check_host_name(request.host)
+        labels, taints = dict(request.labels), document.decode(request.taints or b"[]", tuple[Taint, ...], "the taints")
+        clocks.require_undisputed(self._coordinator, "create a token")
+        token = self._coordinator.tokens.create(
+            role,
+            request.lifetime_s,
+            request.uses,
+            host=request.host,
+            created_by=CALLER.get().name,
+            labels=labels,
+            taints=taints,
+        )
+        address, ca_cert_hash = (
+            ",".join(replication.join_addresses(self._coordinator)),
+            self._coordinator.pki.ca_cert_hash,
+        )
+        command = f"kfctl join {address} --token {token} --ca-cert-hash {ca_cert_hash}"
+        return wire.CreateTokenResponse(
+            token=token,
+            join_command=command,
+            address=address,
+            ca_cert_hash=ca_cert_hash,
+            expires=self._coordinator.clock() + (request.lifetime_s or TOKEN_LIFETIME_S),
+        )
+
+    async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:
+        now = self._coordinator.clock()
+        return wire.ListTokensResponse(
+            tokens=[
+                wire.Token(id=each.id, role=each.role, uses_left=each.uses_left, expires=each.expires, host=each.host)
+                for each in self._coordinator.records.tokens()
+                if each.uses_left > 0 and each.expires > now
+            ]
+        )
+
+    async def DeleteToken(self, request: wire.DeleteTokenRequest, context: Any) -> wire.DeleteTokenResponse:
+        if not self._coordinator.records.delete_token(request.id.partition(".")[0]):
+            raise Refused(f"token {request.id.partition('.')[0]} not found", "run `kfctl token list`")
+        return wire.DeleteTokenResponse()
+
+    async def RevokeHost(self, request: wire.RevokeHostRequest, context: Any) -> wire.RevokeHostResponse:
+        self._coordinator.records.require_host(request.name)
+        with self._coordinator.publisher.transaction(request.name):
+            self._coordinator.publisher.update_host(request.name, key_hashes=(), contested="")
+            keys.mark_exposed(self._coordinator)
+            for token in self._coordinator.records.tokens():
+                if token.host == request.name:  # the host may have seen it
+                    self._coordinator.records.delete_token(token.id)
+        self._coordinator.sessions.session(request.name).status = None
+        message = f"{CALLER.get().name} revoked the client certificate of {request.name}"
+        self._coordinator.events.record(request.name, "HostRevoked", message, warning=True)
+        return wire.RevokeHostResponse()
+
+    async def PauseHost(self, request: wire.PauseHostRequest, context: Any) -> wire.PauseHostResponse:
+        coordinator, name, who = self._coordinator, request.name, CALLER.get().name
+        if not coordinator.records.require_host(name).joined:
+            raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to see its state")
+        until = coordinator.clock() + request.seconds if request.seconds > 0 else 0.0
+        coordinator.publisher.update_host(name, paused_until=until)
+        what = f"paused {name} for {request.seconds:.0f} s" if until else f"unpaused {name}"
+        coordinator.events.record(name, "Paused" if until else "Unpaused", f"{who} {what}")
+        try:
+            await within(LIVENESS_TIMEOUT_S, self._wait_until_observed(name))
+        except TimeoutError as error:
+            raise Unavailable(
+                f"the change is saved, but the agent on {name} has not acknowledged it: it is busy or not connected",
+                f"wait for the agent; check `kfctl status`, and `systemctl status kubefort-agent` on {name}",
+            ) from error
+        return wire.PauseHostResponse()
+
+    async def _wait_until_observed(self, name: str) -> None:
+        """Wait until a host's agent has observed its latest spec."""
+        changed, sessions = self._coordinator.changed, self._coordinator.sessions
+        while True:
+            seen, session = changed.count, sessions.session(name)
+            newest = self._coordinator.publisher.spec(name).generation
+            if session.connections and session.status is not None and session.status.observed_generation >= newest:
+                return
+            await changed.wait(seen)
+
+    async def IssueKubeconfig(self, request: wire.IssueKubeconfigRequest, context: Any) -> wire.IssueKubeconfigResponse:
+        coordinator = self._coordinator
+        cluster = coordinator.records.require_cluster().cluster
+        control_planes = coordinator.hosts.control_planes()
+        if not control_planes or not cluster.endpoint:
+            raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to finish")
+        if request.HasField("user") or request.groups:
+            users.check(request.user, request.groups)
+            user, groups, default_s = request.user, tuple(dict.fromkeys(request.groups)), USER_LIFETIME_S
+        elif admin := certificate("admin.conf", cluster, node_of(cluster, control_planes[0])):
+            user, groups, default_s = admin.common_name, admin.organizations, CERTIFICATE_LIFETIME.total_seconds()
+        else:
+            raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
+        clocks.require_undisputed(coordinator, "issue a kubeconfig")
+        ca = coordinator.credentials.ca("kubernetes")
+        return wire.IssueKubeconfigResponse(
+            certificate=ca.sign(
+                request.csr, user, groups, lifetime=users.lifetime(request.lifetime_s or default_s, ca)
+            ),
+            ca=ca.certificate,
+            server=f"https://{cluster.endpoint}",
+            cluster_name=cluster.name,
+        )
+
+    async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
+        manifest = await bundle_admission.add(self._coordinator, Path(request.directory), tuple(request.initial_keys))
+        memory.trim()
+        not_copied = await replication.copied(self._coordinator)
+        return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version, not_copied=not_copied)
+
+    async def UploadFile(self, request: wire.UploadFileRequest, context: Any) -> wire.UploadFileResponse:
+        uploads = self._coordinator.uploads
+        if not request.name:
+            await asyncio.to_thread(uploads.remove, request.upload)
+            return wire.UploadFileResponse()
+        directory = await asyncio.to_thread(uploads.write, request.upload, request.name, request.offset, request.data)
+        return wire.UploadFileResponse(directory=str(directory))
+
+    async def RecordBackup(self, request: wire.RecordBackupRequest, context: Any) -> wire.RecordBackupResponse:
+        backup_coverage.record(self._coordinator.directory, request.receipt)
+        self._coordinator.events.record("", "BackupSaved", f"a backup was saved on {CALLER.get().address}")
+        return wire.RecordBackupResponse()
+
+    async def GetClusterFile(self, request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
+        from kubefort_coordinator.features.apply import view  # it loads the YAML parser
+
+        return wire.GetClusterFileResponse(file=msgspec.json.encode(view.of_cluster(self._coordinator)))
+
+    async def StoreFile(self, request: wire.StoreFileRequest, context: Any) -> wire.StoreFileResponse:
+        if len(request.content) > MAX_BYTES:
+            raise InvalidInput(f"the file has {len(request.content)} bytes, expected at most {MAX_BYTES}")
+        return wire.StoreFileResponse(source=self._coordinator.pki.store_file(request.content, request.dry_run))
+
+    async def ListBundles(self, request: wire.ListBundlesRequest, context: Any) -> wire.ListBundlesResponse:
+        return wire.ListBundlesResponse(
+            bundles=[
+                wire.Bundle(
+                    kubernetes_version=each.kubernetes_version,
+                    etcd_version=each.etcd_version,
+                    artifacts=len(each.artifacts),
+                    size=each.size,
+                )
+                for each in self._coordinator.bundles.all()
+            ]
+        )
+
+    async def ListOperators(self, request: wire.ListOperatorsRequest, context: Any) -> wire.ListOperatorsResponse:
+        own = CALLER.get().name
+        return wire.ListOperatorsResponse(
+            operators=[
+                wire.Operator(
+                    name=each.name,
+                    keys=len(each.key_hashes),
+                    caller=each.name == own,
+                    role=each.role,
+                    created_by=each.created_by,
+                )
+                for each in self._coordinator.records.operators()
+            ]
+        )
+
+    async def CreateOperator(self, request: wire.CreateOperatorRequest, context: Any) -> wire.CreateOperatorResponse:
+        coordinator, name, role, who = self._coordinator, request.name, operators.parse_role(request.role), CALLER.get()
+        operators.check_new(coordinator.records, name)
+        certificate = coordinator.pki.fleet_ca.sign(request.csr, name, (identity.OPERATORS,))
+        if request.dry_run:
+            return wire.CreateOperatorResponse()
+        key_hash = identity.certificate_hash(certificate)
+        coordinator.records.put_operator(OperatorRecord(name, (key_hash,), role, created_by=who.name))
+        coordinator.events.record("", "OperatorCreated", f"{who.name} created {name} with the role {role}")
+        return wire.CreateOperatorResponse(certificate=certificate)
+
+    async def SetOperatorRole(self, request: wire.SetOperatorRoleRequest, context: Any) -> wire.SetOperatorRoleResponse:
+        records, role = self._coordinator.records, operators.parse_role(request.role)
+        tokens = operators.set_role(records, request.name, role, force=request.force, dry_run=request.dry_run)
+        if not request.dry_run:
+            message = f"{CALLER.get().name} gave {request.name} the role {role}"
+            self._coordinator.events.record("", "OperatorRoleChanged", message)
+        return wire.SetOperatorRoleResponse(deleted_tokens=tokens)
+
+    async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
+        records = self._coordinator.records
+        tokens = operators.set_role(records, request.name, None, force=request.force, dry_run=request.dry_run)
+        if not request.dry_run:
+            message = f"{CALLER.get().name} revoked {request.name}"
+            self._coordinator.events.record("", "OperatorRevoked", message, warning=True)
+        created = [each.name for each in records.operators() if each.created_by == request.name]
+        return wire.RevokeOperatorResponse(deleted_tokens=tokens, created_operators=created)
+
+    async def ReadAudit(self, request: wire.ReadAuditRequest, context: Any) -> wire.ReadAuditResponse:
+        if request.limit < 0:
+            raise InvalidInput(f"the limit is {request.limit}, expected 0 or more")
+        before = (math.inf, "")
+        if request.page:
+            before = document.decode(request.page, tuple[float, str], "the page of the audit log")
+        limit = min(request.limit or AUDIT_PAGE, AUDIT_PAGE)
+        found = await self._coordinator.audit.read(request.user, request.since, before, limit + 1)
+        entries = found[:limit]
+        following = document.encode((entries[-1].time, entries[-1].id)) if len(found) > limit else b""
+        return wire.ReadAuditResponse(entries=document.encode(entries), next_page=following)

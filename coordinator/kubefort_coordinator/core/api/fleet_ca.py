@@ -1,0 +1,81 @@
+"""What the coordinator asks of agents and operators while the fleet CA is rotated, and how far they have got.
+
+A client is admitted by the hash of its key, not only by its issuer. Every client replaces its key during a rotation.
+Deleting the old hashes therefore also shuts out connections that were opened with a certificate from the old CA.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.model.status import CertificateState
+from kubefort.pki import fleet_ca, identity
+from kubefort.pki.ca import key_id
+from kubefort.v1 import fleet_pb2 as wire
+from kubefort_coordinator.core.context import Coordinator
+
+MAX_OPERATOR_KEYS = 32
+"""How many new keys an operator may register in one rotation. Each copy of a kfctl.json registers one."""
+MAX_REPLACED_KEYS = 32
+"""Renewals are slow enough that a displaced agent retries before its key is forgotten."""
+
+
+def trust(coordinator: Coordinator, key: str) -> wire.Trust:
+    """Return what the client with the key hash `key` must trust, and whether it must replace that key."""
+    return wire.Trust(ca=coordinator.pki.fleet_bundle, new_key=key in coordinator.records.fleet_ca().old_keys)
+
+
+def trust_update(coordinator: Coordinator, key: str, trusted: str) -> wire.Trust | None:
+    """Return `trust` for an agent whose bundle has the digest `trusted`, or None if it has nothing to change."""
+    wanted = trust(coordinator, key)
+    return wanted if trusted and (wanted.new_key or trusted != fleet_ca.digest(wanted.ca)) else None
+
+
+def confirm_host(coordinator: Coordinator, name: str, key: str) -> None:
+    """Revoke a host's old keys once it connects with a new one, which proves that it has saved that one."""
+    old = coordinator.records.fleet_ca().old_keys
+    if old and key not in old:
+        known = coordinator.records.require_host(name).key_hashes
+        replace_host_keys(coordinator, name, tuple(each for each in known if each not in old))
+
+
+def replace_host_keys(coordinator: Coordinator, name: str, keys: tuple[str, ...]) -> None:
+    """Admit only `keys` for a host. Remember the others: an agent that still uses one did not renew it."""
+    host = coordinator.records.require_host(name)
+    replaced = (*host.replaced_keys, *(each for each in host.key_hashes if each not in keys))
+    coordinator.publisher.update_host(name, key_hashes=keys, replaced_keys=replaced[-MAX_REPLACED_KEYS:])
+
+
+def confirm_operator(coordinator: Coordinator, name: str, key: str) -> None:
+    """Record that an operator has called with a new key. The old keys stay valid for other copies of kfctl.json."""
+    record = coordinator.records.fleet_ca()
+    if record.step == "use" and key not in record.old_keys and name not in record.confirmed:
+        coordinator.records.put_fleet_ca(msgspec.structs.replace(record, confirmed=(*record.confirmed, name)))
+
+
+def add_operator_key(coordinator: Coordinator, name: str, key: str) -> None:
+    """Admit the key that replaces an old key of an operator. Raises Refused if there are too many."""
+    operator, old = coordinator.records.operator(name), coordinator.records.fleet_ca().old_keys
+    if operator is None or key in operator.key_hashes:
+        return
+    if len({*operator.key_hashes} - old) >= MAX_OPERATOR_KEYS:
+        raise Refused(
+            f"{name} has already registered {MAX_OPERATOR_KEYS} keys during this rotation of the fleet CA",
+            "copy a kfctl.json that is already renewed",
+        )
+    coordinator.records.put_operator(msgspec.structs.replace(operator, key_hashes=(key, *operator.key_hashes)))
+    coordinator.events.record("", "OperatorKeyReplaced", f"{name} has a new key, {key}, for the new fleet CA")
+
+
+def certificates(coordinator: Coordinator) -> tuple[CertificateState, ...]:
+    """Return the fleet CAs that the coordinator trusts, the older one first."""
+    found: list[CertificateState] = []
+    for pem in fleet_ca.certificates(coordinator.pki.fleet_bundle):
+        ca = identity.load_certificate(pem)
+        times = ca.not_valid_before_utc.timestamp(), ca.not_valid_after_utc.timestamp()
+        found.append(
+            CertificateState(
+                "fleet-ca (2)" if found else "fleet-ca", identity.subject_names(ca)[1], key_id(pem), *times
+            )
+        )
+    return tuple(found)

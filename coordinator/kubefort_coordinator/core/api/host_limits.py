@@ -1,0 +1,95 @@
+"""Apply a host's budgets and the checks of its messages to every RPC of a service.
+
+While a call waits for its budget, nothing is read from it, so gRPC's flow control stops the sender. api/transport/
+bounds the connections, calls and bytes that can wait; this module bounds the work that they cause.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+from kubefort.errors import InvalidInput
+from kubefort.model import bounds
+from kubefort.pki import identity
+from kubefort_coordinator.core.agents.budgets import UNIT_BYTES, HostBudgets
+from kubefort_coordinator.core.api.authorization import CALLER, check_key
+from kubefort_coordinator.core.api.host_input import check_message
+from kubefort_coordinator.core.context import Coordinator
+
+S = TypeVar("S", bound=type)
+
+MAX_REQUEST_BYTES = bounds.MAX_ANSWER_BYTES + 1024
+COSTS = {"Connect": 5, "SignCertificate": 2, "RenewIdentity": 30, "WatchOwnOperation": 10, "AnnounceShutdown": 10}
+"""The units for calls that sign, or write to the store. Any other call costs 1."""
+LOG_MESSAGE_COST = 8
+
+
+def limited(service: S) -> S:
+    """Limit each RPC of a class that keeps its Coordinator in `_coordinator`. Operators are not limited."""
+    for name, method in list(vars(service).items()):
+        if name[0].isupper() and inspect.isfunction(method):
+            setattr(service, name, (_stream if inspect.isasyncgenfunction(method) else _unary)(method))
+    return service
+
+
+def _unary(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    async def call(self: Any, request: Any, context: Any) -> Any:
+        return await method(self, await _admitted(self._coordinator, method.__name__, request), context)
+
+    return call
+
+
+def _stream(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    async def call(self: Any, request: Any, context: Any) -> AsyncIterator[Any]:
+        checked = await _admitted(self._coordinator, method.__name__, request)
+        async with contextlib.aclosing(method(self, checked, context)) as answers:
+            async for answer in answers:
+                yield answer
+
+    return call
+
+
+async def _admitted(coordinator: Coordinator, name: str, request: Any) -> Any:
+    """Wait for the caller's turn, and return its checked request or stream of requests."""
+    caller = CALLER.get()
+    if caller.organization != identity.AGENTS:
+        return request
+    budgets = coordinator.budgets[caller.name]
+    size = request.ByteSize() if isinstance(request, Message) else 0
+    if size > MAX_REQUEST_BYTES:  # refused at once, because a waiting call would keep the request in memory
+        raise InvalidInput(f"the request has {size} bytes, expected at most {MAX_REQUEST_BYTES}")
+    await budgets.calls.spend(COSTS.get(name, 1) + size // UNIT_BYTES)
+    check_key(caller, coordinator.records)  # it may have been revoked while the call waited
+    if isinstance(request, Message):
+        check_message(request)
+    return request if isinstance(request, Message) else _Paced(request, budgets, logs=name == "SendLog")
+
+
+class _Paced:
+    """A stream of checked requests, read no faster than the host's budget allows."""
+
+    def __init__(self, requests: AsyncIterator[Message], budgets: HostBudgets, *, logs: bool) -> None:
+        self._requests = requests
+        self._budgets = (budgets.logs,) if logs else (budgets.reports, budgets.peak)
+        self._cost = LOG_MESSAGE_COST if logs else 1
+
+    def __aiter__(self) -> _Paced:
+        return self
+
+    async def __anext__(self) -> Message:
+        await self._budgets[0].spend(0)  # wait before reading, so that no message is held meanwhile
+        request = await anext(self._requests)
+        size = request.ByteSize()
+        for budget in self._budgets:
+            await budget.spend(self._cost + size // UNIT_BYTES)
+        if size > bounds.MAX_LOG_BYTES:
+            raise InvalidInput(f"the message has {size} bytes, expected at most {bounds.MAX_LOG_BYTES}")
+        check_message(request)
+        return request

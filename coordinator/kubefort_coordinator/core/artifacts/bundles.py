@@ -1,0 +1,230 @@
+"""Store bundles on the coordinator, to serve them to agents."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.bundle import MANIFEST, SIGNATURE, Bundle, BundleArtifact, Manifest, read_bundle, read_manifest
+from kubefort.model.spec import Artifact
+from kubefort.system import files, paths, untrusted_files
+from kubefort.system.etcdutl import TOOLS
+from kubefort_coordinator.core.artifacts.uploads import UPLOADS
+from kubefort_coordinator.core.util.disk_space import disk_full_error, require_disk_space
+
+CHUNK = untrusted_files.CHUNK
+
+Gate = Callable[[Bundle, Callable[[], None] | None], None]
+"""Raises if a bundle may not be stored, and otherwise calls the function that stores it, if one is given."""
+
+
+def _always(bundle: Bundle, store: Callable[[], None] | None) -> None:
+    if store is not None:
+        store()
+
+
+class Bundles:
+    """The coordinator's bundles, each in a directory named after its Kubernetes version."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._manifests: dict[str, Manifest] = {}
+        self._adding = threading.Lock()
+
+    def recover(self) -> None:
+        """Clean up after an `add` that crashed. Call this before the first `add`."""
+        for old in self._directory.glob(".*.old"):
+            existing = self._directory / old.name[1 : -len(".old")]
+            if not existing.exists():
+                os.replace(old, existing)
+        for leftover in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
+            shutil.rmtree(leftover, ignore_errors=True)
+
+    def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _always) -> Manifest:
+        """Copy and verify a bundle, unless the same one is already stored. Blocks.
+
+        `gate` is asked before the files are copied, and again afterwards. Raises InvalidInput if a file is missing or
+        has the wrong checksum, and Refused if there are `keys` and none of them signed the bundle.
+        """
+        with self._adding:  # if kfctl is interrupted and re-run, the first copy is still in progress
+            bundle = read_bundle(source, keys)
+            version = bundle.manifest.kubernetes_version
+            gate(bundle, None)
+            fresh, old = self._directory / f".{version}.new", self._directory / f".{version}.old"
+            try:
+                if self._is_stored(bundle):
+                    for artifact in bundle.manifest.artifacts if keys else ():
+                        _verify(source, artifact)
+                    gate(bundle, lambda: None)
+                else:
+                    self._stage(source, bundle, fresh)
+                    gate(bundle, lambda: self._replace(version, fresh, old))
+                    shutil.rmtree(old, ignore_errors=True)
+            except OSError as error:
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise disk_full_error(
+                        self._directory, f"no space left in {self._directory} for the bundle {source}"
+                    ) from error
+                hint = f"check the bundle with `kfctl bundle verify {source}`"
+                raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
+            finally:
+                shutil.rmtree(fresh, ignore_errors=True)
+            return bundle.manifest
+
+    def _is_stored(self, bundle: Bundle) -> bool:
+        with contextlib.suppress(InvalidInput):
+            stored = read_bundle(self._directory / bundle.manifest.kubernetes_version).file
+            return stored.content == bundle.file.content and bundle.file.signature in (b"", stored.signature)
+        return False
+
+    def _stage(self, source: Path, bundle: Bundle, fresh: Path) -> None:
+        manifest = bundle.manifest
+        shutil.rmtree(fresh, ignore_errors=True)
+        require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
+        for artifact in manifest.artifacts:
+            files.make_directory((fresh / artifact.file).parent, 0o700)
+            is_linked = _link(source, fresh, artifact.file, (paths.INCOMING, self._directory.with_name(UPLOADS)))
+            _verify(fresh if is_linked else source, artifact, None if is_linked else fresh / artifact.file)
+        bundle.file.write(fresh)
+        for directory in {(fresh / artifact.file).parent for artifact in manifest.artifacts}:
+            files.sync_directory(directory)
+
+    def _replace(self, version: str, fresh: Path, old: Path) -> None:
+        target = self._directory / version
+        if target.exists():
+            os.replace(target, old)
+        os.replace(fresh, target)
+        files.sync_directory(self._directory)
+        self._manifests.pop(version, None)
+
+    def has(self, version: str) -> bool:
+        return (self._directory / version / MANIFEST).is_file()
+
+    def with_manifest(self, manifest: Manifest) -> Bundles:
+        """Return a view whose `get` and `artifacts` answer as if this bundle had been added."""
+        view = Bundles(self._directory)
+        view._manifests = {**self._manifests, manifest.kubernetes_version: manifest}
+        return view
+
+    def require_signed(self, version: str, keys: Sequence[str]) -> None:
+        """Raise Refused unless one of `keys`, if any, signed a stored bundle. It may be older than the keys."""
+        self.get(version)
+        if keys:
+            read_bundle(self._directory / version, keys)
+
+    def all(self) -> list[Manifest]:
+        """Return the manifests of all bundles, sorted by version."""
+        return [self.get(path.parent.name) for path in sorted(self._directory.glob(f"v*/{MANIFEST}"))]
+
+    def get(self, version: str) -> Manifest:
+        """Return the manifest of the bundle for a Kubernetes version. Raises Refused if there is none."""
+        if version not in self._manifests:
+            directory = self._directory / version
+            if not (directory / MANIFEST).is_file():
+                hint = f"run `kfctl bundle create {version} --output-dir DIR`, then `kfctl bundle add DIR`"
+                raise Refused(f"there is no bundle for {version}", hint)
+            self._manifests[version] = read_manifest(directory)
+        return self._manifests[version]
+
+    def artifacts(self, version: str) -> tuple[Artifact, ...]:
+        """Return the files of a bundle that hosts may need."""
+        return tuple(line.artifact for line in self.get(version).artifacts if line.is_for_hosts)
+
+    def require_binaries(self, version: str, components: Iterable[str]) -> None:
+        """Raise Refused if the bundle lacks a binary for any of these components, which are to run as systemd units."""
+        existing = {artifact.name for artifact in self.artifacts(version) if artifact.kind == "binary"}
+        missing = [name for name in components if name not in existing]
+        if missing:
+            raise Refused(
+                f"the bundle for {version} has only images, no binaries, for {', '.join(missing)}",
+                "recreate it with `kfctl bundle create`, then run `kfctl bundle add`",
+            )
+
+    def require_addons(self, version: str, current: str, addons: Sequence[str]) -> None:
+        """Raise Refused if a bundle lacks charts or images that the `current` one has for these add-ons.
+
+        After an upgrade, the hosts remove the images of the old bundle, and without a registry no pod could start.
+        """
+        lost = self.get(version).lacks(self.get(current), addons) if self.has(current) else []
+        if lost:
+            names = ", ".join(each.ref or each.name for each in lost[:5])
+            raise Refused(
+                f"the bundle for {version} lacks {len(lost)} of the add-ons' charts and images, such as {names}",
+                f"run `kfctl bundle create {version} --base DIR`, then `kfctl bundle add`; DIR is the bundle for "
+                f"{current}, which the coordinator keeps in {self._directory / current}",
+            )
+
+    def executable(self, version: str, name: str) -> Path | None:
+        """Return a binary of a bundle, ready to run, or None if there is no such bundle or binary."""
+        for line in self.get(version).artifacts if (self._directory / version / MANIFEST).is_file() else ():
+            if (line.kind, line.name) == ("binary", name):
+                binary = self._directory / version / line.file
+                binary.chmod(0o700)
+                return binary
+        return None
+
+    def path(self, version: str, artifact: BundleArtifact) -> Path:
+        return self._directory / version / artifact.file
+
+    def restore_tool(self, version: str) -> Path:
+        """Return the executable that restores etcd snapshots. Raises Refused if the bundle has none."""
+        manifest = self.get(version)
+        old = tuple(map(int, manifest.etcd_version.split(".")[:2])) < (3, 6)
+        for name in TOOLS if old else TOOLS[:1]:
+            if binary := self.executable(version, name):
+                return binary
+        raise Refused(
+            f"the bundle for {version} has no {TOOLS[0]}, which is needed to verify and restore etcd snapshots",
+            "recreate it with `kfctl bundle create`, then run `kfctl bundle add`",
+        )
+
+    def copies(self) -> dict[str, tuple[Artifact, ...]]:
+        """Return version → the files of its bundle, named by relative path, with the manifest last."""
+        found = {}
+        for manifest in self.all():
+            directory = self._directory / manifest.kubernetes_version
+            lines = [Artifact("file", line.file, line.sha256, line.size) for line in manifest.artifacts]
+            for file in filter(Path.is_file, (directory / SIGNATURE, directory / MANIFEST)):
+                lines.append(Artifact("file", file.name, files.sha256(file), file.stat().st_size))
+            found[directory.name] = tuple(lines)
+        return found
+
+    def find(self, sha256: str) -> Path:
+        """Return the file with this checksum. Raises Refused if no bundle has it."""
+        for version, lines in self.copies().items():
+            for line in lines:
+                if line.sha256 == sha256:
+                    return self._directory / version / line.name
+        raise Refused(f"no bundle has the artifact {sha256}")
+
+
+def _link(source: Path, target: Path, name: str, private: Iterable[Path]) -> bool:
+    """Hard-link a file below a `private` directory, where no other user can change it, and return success."""
+    file = Path(os.path.realpath(source)) / name
+    if not any(Path(os.path.realpath(each)) in file.parents for each in private) or str(file) != os.path.realpath(file):
+        return False
+    try:
+        with untrusted_files.open_regular(file.parent, file.name) as opened:
+            found = os.fstat(opened.fileno())
+            if (found.st_uid, found.st_nlink) != (os.geteuid(), 1):
+                return False
+            os.fsync(opened.fileno())
+        os.link(file, target / name)
+    except OSError:
+        return False
+    return True
+
+
+def _verify(directory: Path, artifact: BundleArtifact, copy: Path | None = None) -> None:
+    try:
+        untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size, copy)
+    except InvalidInput as error:
+        raise InvalidInput(
+            f"the bundle is damaged: {error.message}", "copy the bundle again, then check it with `kfctl bundle verify`"
+        ) from error

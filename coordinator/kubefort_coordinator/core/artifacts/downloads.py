@@ -1,0 +1,175 @@
+"""The bound on the downloads that the coordinator serves at once, and the queue of the hosts that wait.
+
+    waiting ──a free slot──▶ sending ──TURN_S──▶ overdue ──STALLED_S──▶ stalled
+       ▲                                             │                      │
+       └────────────── the host has taken its last chunk ───────────────────┘
+
+Each worker gets a time slice, which ends whatever the worker does, so one that reads slowly or not at all costs the
+others no more than one that reads fast. Control-plane hosts go first, and keep their slots as long as they read.
+A host has one time slice, and one chunk in memory, at a time.
+
+An operation can also limit each host's rate, so that an upgrade does not starve workloads of network or disk bandwidth.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from kubefort_coordinator.core.state.records import Records
+
+SLOTS = 16
+"""Hosts that are sent to at once. They fill the link unless each takes less than a sixteenth of it."""
+OVERDUE = 32
+"""Further hosts that may still be taking the last chunk of a time slice. It protects a slow link."""
+TURN_S = 2.0
+STALLED_S = 30.0
+"""Seconds after which an overdue host no longer counts, because it uses none of the link."""
+
+
+@dataclass(eq=False)
+class _Host:
+    """A host with downloads. `delayed` is set once it has had to wait for others, `active` by a request."""
+
+    name: str
+    urgent: bool
+    downloads: int = 0
+    delayed: bool = False
+    active: bool = False
+    waiting: deque[Download] = field(default_factory=deque)
+    current: Download | None = None
+    timer: asyncio.TimerHandle | None = None
+
+
+@dataclass(eq=False)
+class Download:
+    """One download. `may_send` is set during its time slice."""
+
+    host: _Host
+    may_send: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def wait(self, timeout: float) -> None:
+        """Wait for the requested time slice. Return at once if it has begun, even if it is over by now."""
+        if self in self.host.waiting:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await self.may_send.wait()
+
+
+class DownloadQueue:
+    """Gives downloads their time slices. No call costs more with more hosts."""
+
+    def __init__(self, slots: int = SLOTS) -> None:
+        self._slots = slots
+        self._hosts: dict[str, _Host] = {}
+        self._urgent: OrderedDict[_Host, None] = OrderedDict()
+        self._others: OrderedDict[_Host, None] = OrderedDict()
+        self._sending: set[_Host] = set()
+        self._overdue: set[_Host] = set()
+
+    @property
+    def sending(self) -> int:
+        """The number of hosts that have a time slice."""
+        return len(self._sending)
+
+    @property
+    def waiting(self) -> int:
+        """The number of hosts that wait for a slot."""
+        return len(self._urgent) + len(self._others)
+
+    def delays(self, hosts: Iterable[str]) -> bool:
+        """Return whether one of these hosts has to take turns with others. That includes its own time slices."""
+        return self.waiting > 0 and any(name in self._hosts and self._hosts[name].delayed for name in hosts)
+
+    @contextlib.contextmanager
+    def download(self, name: str, *, urgent: bool) -> Iterator[Download]:
+        """Yield a download of the host `name`. Call `request` before each chunk."""
+        host = self._hosts.setdefault(name, _Host(name, urgent))
+        host.downloads += 1
+        download = Download(host)
+        try:
+            yield download
+        finally:
+            self.release(download)
+            host.downloads -= 1
+            if not host.downloads:
+                del self._hosts[name]
+
+    def request(self, download: Download) -> bool:
+        """Return whether the download may send a chunk now. If not, it is queued until `may_send` is set."""
+        host = download.host
+        host.active |= host.current is download
+        if not download.may_send.is_set() and download not in host.waiting:
+            host.waiting.append(download)
+            self._advance(host, ended=host.current is download)
+            host.delayed |= host.current is None
+        return download.may_send.is_set()
+
+    def release(self, download: Download) -> None:
+        """Give up the download's time slice, or its position in the queue."""
+        host = download.host
+        download.may_send.clear()
+        if download in host.waiting:
+            host.waiting.remove(download)
+        self._advance(host, ended=host.current is download)
+
+    def _advance(self, host: _Host, *, ended: bool) -> None:
+        if ended:
+            if host.timer is not None:
+                host.timer.cancel()
+            host.current = host.timer = None
+            self._sending.discard(host)
+            self._overdue.discard(host)
+        line = self._urgent if host.urgent else self._others
+        if host.waiting and host.current is None:
+            line.setdefault(host)
+        else:
+            line.pop(host, None)
+        self._admit()
+
+    def _admit(self) -> None:
+        while self.waiting and self.sending < self._slots + min(0, OVERDUE - len(self._overdue)):
+            host, _ = (self._urgent or self._others).popitem(last=False)
+            host.current = host.waiting.popleft()
+            host.current.may_send.set()
+            self._start_turn(host, host.current)
+
+    def _start_turn(self, host: _Host, download: Download) -> None:
+        host.active, host.timer = False, asyncio.get_running_loop().call_later(TURN_S, self._end_turn, host, download)
+        self._sending.add(host)
+
+    def _end_turn(self, host: _Host, download: Download) -> None:
+        if host.urgent and host.active:
+            self._start_turn(host, download)
+            return
+        download.may_send.clear()
+        self._sending.remove(host)
+        self._overdue.add(host)
+        host.timer = asyncio.get_running_loop().call_later(STALLED_S, self._stall, host)
+        self._admit()
+
+    def _stall(self, host: _Host) -> None:
+        self._overdue.remove(host)
+        self._admit()
+
+
+def rate_limit(records: Records) -> int:
+    """Return the per-host limit that the running operations request, in bytes per second, or 0 for no limit."""
+    limits = (each.arguments.get("bandwidth") for each in records.operations() if each.state.status == "running")
+    return min((each for each in limits if isinstance(each, int) and each > 0), default=0)
+
+
+class RateLimiter:
+    """Rate limiter shared by all concurrent downloads of one host. Idle time earns no burst."""
+
+    def __init__(self) -> None:
+        self._free = 0.0
+
+    def delay(self, size: int, rate: int, now: float) -> float:
+        """Return the seconds to wait before sending `size` bytes at `rate` bytes per second. `now` is monotonic."""
+        begin = max(self._free, now)
+        self._free = begin + size / rate
+        return begin - now

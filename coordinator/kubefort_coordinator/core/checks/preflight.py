@@ -1,0 +1,228 @@
+"""Combine the preflight results of several hosts into one report, and add the checks that compare hosts."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import islice
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.kubeadm.addresses import network_of
+from kubefort.model.bgp import Bgp
+from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
+from kubefort.model.spec import Upgrade
+from kubefort.model.status import Check
+from kubefort.model.text import one_line
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import artifacts_for
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.util.text import format_names
+
+MAX_SKEW_S = 30.0
+RESPONSE_TIMEOUT_S = 60.0
+"""Seconds that a node has to run its checks. They take about one, but more than 15 on a host with no idle CPU."""
+WORKER_TIMEOUT_S = 20.0
+"""Seconds that a worker has while all hosts are asked. It gets the full time before its own step."""
+TOTAL_TIMEOUT_S = 120.0
+AT_ONCE = 256
+MAX_FINDINGS = 50
+
+UNANSWERED = Check(
+    "Preflight", "warning", "the agent did not finish the checks in time; they run again before the host is upgraded"
+)
+
+Found = tuple[str, Check]
+"""A host's name, and a check that it did not pass."""
+
+
+def check_clock(host: str, host_time: float, coordinator_time: float) -> None:
+    """Raise Refused if a host's clock differs from the coordinator's by more than MAX_SKEW_S."""
+    offset = host_time - coordinator_time
+    if abs(offset) > MAX_SKEW_S:
+        raise Refused(
+            f"the clock of {host} is {abs(offset):.0f} s {'ahead of' if offset > 0 else 'behind'} the coordinator's",
+            "synchronize the clock, for example with `systemctl restart systemd-timesyncd` or chrony",
+        )
+
+
+def clock(coordinator: Coordinator, host: str) -> list[Check]:
+    """Check for clock skew, which breaks certificates and leases. The check at enrolment may be long past."""
+    session = coordinator.sessions.session(host)
+    if session.status is None or not session.status.facts.time:
+        return []
+    try:
+        check_clock(host, session.status.facts.time, session.last_seen)
+    except Refused as error:
+        return [Check("ClockSkew", "error", error.message, error.hint)]
+    return []
+
+
+def product_uuid(coordinator: Coordinator, host: str) -> list[Check]:
+    """Check for cloned virtual machines, which some storage and network plugins mistake for a single host."""
+    record = coordinator.records.require_host(host)
+    own = record.facts.product_uuid.lower()
+    others = (
+        each for each in coordinator.records.similar_hosts(host, record.address, record.facts) if each.name != host
+    )
+    duplicates = [each.name for each in others if own and each.facts.product_uuid.lower() == own]
+    if not duplicates:
+        return []
+    hint = "give each virtual machine a unique UUID; with libvirt, run `virsh edit MACHINE`"
+    return [Check("ProductUUID", "warning", f"product_uuid {own} is also used by {', '.join(duplicates)}", hint)]
+
+
+def subnet_mask(coordinator: Coordinator, host: str) -> list[Check]:
+    """Check that a host and the control plane agree on whether they share a subnet. Otherwise only one tunnels."""
+
+    def subnet(record: HostRecord) -> str:
+        status = coordinator.sessions.session(record.name).status
+        networks = status.facts.networks if status else ()
+        return next((each for each in networks if _is_in(record.address, each)), "")
+
+    record = coordinator.records.require_host(host)
+    own = subnet(record) if coordinator.records.require_cluster().cluster.pod_network == "routed" else ""
+    for other in coordinator.records.control_plane_hosts() if own else ():
+        if (theirs := subnet(other)) and _is_in(other.address, own) != _is_in(record.address, theirs):
+            message = f"the subnet {own} overlaps {theirs} of {other.name}, so only one host reaches the other directly"
+            return [Check("SubnetMask", "error", message, "give both addresses the network's prefix length")]
+    return []
+
+
+def _is_in(address: str, network: str) -> bool:
+    with contextlib.suppress(ValueError):  # the host reported the network
+        return bool(network_of(address, (network,)))
+    return False
+
+
+COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {
+    "ClockSkew": clock,
+    "ProductUUID": product_uuid,
+    "SubnetMask": subnet_mask,
+}
+
+
+def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
+    """Return the findings for a host's latest spec, with ignored errors as warnings; None if not yet reported."""
+    spec, status = coordinator.publisher.spec(host), coordinator.sessions.session(host).status
+    if status is None or status.observed_generation < spec.generation or status.preflight is None:
+        return None
+    compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
+    return _downgrade_ignored((*status.preflight, *compared), spec.ignored_checks)
+
+
+def _downgrade_ignored(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
+    names = {each.lower() for each in ignored}
+    return [
+        msgspec.structs.replace(check, severity="warning") if {check.name.lower(), "all"} & names else check
+        for check in found
+    ]
+
+
+async def of_members(
+    coordinator: Coordinator,
+    version: str,
+    ignored: tuple[str, ...] = (),
+    among: list[HostRecord] | None = None,
+    *,
+    total_s: float = TOTAL_TIMEOUT_S,
+    final: bool = False,
+) -> list[Found]:
+    """Check the connected nodes that do not run `version` yet, AT_ONCE at a time. Ignored errors become warnings.
+
+    A worker that has not answered in its time, or after `total_s` seconds, gets the warning UNANSWERED. That is an
+    error for a control-plane host, and with `final` for every host.
+    """
+    hosts = coordinator.hosts.members() if among is None else among
+    hosts = [host for host in hosts if coordinator.sessions.session(host.name).connections]
+    due = {host.name: host for host in hosts if not coordinator.hosts.has_version(host.name, version)}
+    required = {name for name, host in due.items() if final or host.role == CONTROL_PLANE}
+
+    def ask(name: str) -> Awaitable[tuple[Check, ...]]:
+        return _ask(coordinator, due[name], version, RESPONSE_TIMEOUT_S if name in required else WORKER_TIMEOUT_S)
+
+    order = sorted(due, key=lambda name: name not in required)
+    answers = await fan_out(order, ask, timeout=None, at_once=AT_ONCE, total=None if final else total_s)
+    for error in answers.failures.values():
+        if not isinstance(error, TimeoutError):
+            raise error
+    message, hint = "the agent did not finish the checks in time", "run `journalctl -u kubefort-agent` on the host"
+    found: list[Found] = []
+    for name, host in due.items():
+        status, silence = coordinator.sessions.session(name).status, Check("Preflight", "error", message, hint)
+        answer = answers.results.get(name, (silence if name in required else UNANSWERED,))
+        own = (*(status.warnings if status else ()), *clock(coordinator, name), *answer)
+        skipped = (*coordinator.publisher.spec(host.name).ignored_checks, *ignored) if own else ()
+        found += ((name, check) for check in _downgrade_ignored(own, skipped))
+    return found
+
+
+async def _ask(coordinator: Coordinator, host: HostRecord, version: str, timeout: float) -> tuple[Check, ...]:
+    """Run the checks on one node."""
+    cluster = coordinator.records.require_cluster().cluster
+    artifacts = artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host))
+    return await coordinator.remote_checks.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)
+
+
+async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]:
+    """Check on every control-plane host that it can serve `vip`. Raises TimeoutError if one does not answer.
+
+    The hints are left out, because they are for `kfctl init`.
+    """
+    names = [host.name for host in coordinator.hosts.control_planes()]
+    answers = await fan_out(
+        names, lambda name: coordinator.remote_checks.ask(name, vip, RESPONSE_TIMEOUT_S), timeout=None
+    )
+    for error in answers.failures.values():
+        raise error
+    return [
+        (name, msgspec.structs.replace(check, hint=""))
+        for name in names
+        for check in _downgrade_ignored(answers.results[name], coordinator.publisher.spec(name).ignored_checks)
+    ]
+
+
+async def of_bgp(coordinator: Coordinator, settings: Mapping[str, Bgp]) -> list[Found]:
+    """Check that each host can use its new BGP settings. One that does not answer in time gets a warning."""
+
+    def ask(name: str) -> Awaitable[tuple[Check, ...]]:
+        return coordinator.remote_checks.ask(name, settings[name], WORKER_TIMEOUT_S)
+
+    connected = [name for name in settings if coordinator.sessions.session(name).connections]
+    answers = await fan_out(connected, ask, timeout=None, at_once=AT_ONCE, total=TOTAL_TIMEOUT_S)
+    silence = (Check("BGP", "warning", "not checked, because the agent did not answer"),)
+    return [
+        (name, check)
+        for name in settings
+        if (found := answers.results.get(name, silence))
+        for check in _downgrade_ignored(found, coordinator.publisher.spec(name).ignored_checks)
+    ]
+
+
+def by_check(found: Iterable[Found]) -> dict[Check, list[str]]:
+    """Group the hosts by finding."""
+    hosts: dict[Check, list[str]] = {}
+    for host, check in found:
+        hosts.setdefault(check, []).append(host)
+    return hosts
+
+
+def report(found: Iterable[Found]) -> str:
+    """Format errors, then warnings. Each finding appears once, with its hosts and with its hint below it."""
+    hosts, lines = by_check(found), []
+    for severity in ("error", "warning"):
+        matching = {check: names for check, names in hosts.items() if check.severity == severity}
+        if matching:
+            lines.append(f"{len(matching)} {severity}{'s' if len(matching) > 1 else ''}:")
+        for check, names in islice(matching.items(), MAX_FINDINGS):
+            lines.append(f"  {format_names(names, 50)}: [{check.name}] {check.message}")
+            lines += [f"    {line}" for line in check.hint.splitlines()]
+        if len(matching) > MAX_FINDINGS:
+            lines.append(f"  and {len(matching) - MAX_FINDINGS} more")
+    return "\n".join(lines)
+
+
+def describe(check: Check) -> str:
+    """Format a finding as one line."""
+    return f"[{check.name}] {check.message}" + (f"; {one_line(check.hint, 4000)}" if check.hint else "")

@@ -1,0 +1,95 @@
+"""Decide whether every control-plane host runs a coordinator, and say what that means for those who join.
+
+The setting `store` is what the operator wants. A self-upgrade, an etcd restore, a takeover and the removal of hosts
+leave etcd without changing it, and controllers/replicas.py returns there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+
+import kubefort
+from kubefort.diagnosis.cluster import on_one_host
+from kubefort.kubeadm.addresses import API_PORT, split_endpoint
+from kubefort.model import reasons
+from kubefort.model.cluster import Cluster
+from kubefort.model.coordinators import MIN_CONTROL_PLANES, notice
+from kubefort.system.retry import within
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.self_upgrade.result import version_of
+
+COPY_TIMEOUT_S = 600.0
+
+
+def wanted(coordinator: Coordinator) -> bool:
+    """Return whether the cluster should run a coordinator on every control-plane host, or does."""
+    record = coordinator.records.cluster()
+    if record is None or not record.bootstrapped or not record.cluster.may_replicate:
+        return False
+    is_large = len(coordinator.hosts.control_planes("enrolled")) >= MIN_CONTROL_PLANES
+    return is_large or record.cluster.store == "etcd" or bool(record.store_epoch)
+
+
+def blocker(coordinator: Coordinator) -> str:
+    """Return what must happen before the state can move to etcd, completing "waiting for ...", or ""."""
+    planes = coordinator.hosts.control_planes("node")
+    if len(planes) < MIN_CONTROL_PLANES:
+        return f"{MIN_CONTROL_PLANES} control-plane hosts (found {len(planes)})"
+    if coordinator.records.settings().address not in [host.address for host in planes]:
+        return "the coordinator to run on a control-plane host"
+    stacked = not coordinator.records.require_cluster().cluster.external_etcd
+    for host in planes:
+        if coordinator.sessions.session(host.name).connections <= 0:
+            return f"the agent on {host.name} to connect"
+        if stacked and host.etcd is None:
+            return f"{host.name} to rejoin etcd"
+        # An older coordinator may be unable to read what a newer one writes.
+        if host.self_upgrade is not None or version_of(coordinator, host.name) != kubefort.__version__:
+            return f"{host.name} to run Kubefort {kubefort.__version__}"
+    return ""
+
+
+def warnings(cluster: Cluster, planes: Mapping[str, str]) -> Iterator[str]:
+    """Yield what to tell an operator who gives a cluster these control-plane hosts (address or name → name)."""
+    if len(planes) > 1 and (depends := on_one_host(cluster, planes)):
+        yield f"{depends}; to survive its loss, set `vip`, or `loadBalancer: external`, with `kfctl apply`"
+    if len(planes) >= MIN_CONTROL_PLANES and cluster.may_replicate:
+        yield f"{notice([*planes.values()])}; to keep one coordinator, run `kfctl coordinator store sqlite`"
+
+
+def join_addresses(coordinator: Coordinator) -> list[str]:
+    """Return the addresses for a join command, the leader's first.
+
+    Until the other control-plane hosts are known, the API's address stands for them: `kfctl join` asks there.
+    """
+    record, found = coordinator.records.cluster(), [coordinator.records.settings().address]
+    if record is not None and record.bootstrapped and record.cluster.may_replicate:
+        planes = [each.address for each in coordinator.hosts.control_planes("node")]
+        found += planes
+        host, port = split_endpoint(record.cluster.endpoint)
+        shared = record.cluster.vip.address if record.cluster.vip else host if port == API_PORT else ""
+        found += [shared] if shared and len(planes) < MIN_CONTROL_PLANES else []
+    return [*dict.fromkeys(found)]
+
+
+async def copied(coordinator: Coordinator) -> list[str]:
+    """Wait until the other coordinators have the bundles. Return the hosts that may not have them, and copy later."""
+    record, own = coordinator.records.cluster(), coordinator.records.settings().address
+    planes = coordinator.hosts.control_planes("node") if record is not None and record.store_epoch else []
+    names, sessions = [each.name for each in planes if each.address != own], coordinator.sessions
+
+    def is_copying(name: str) -> bool:
+        status = sessions.session(name).status
+        if status is None or not sessions.session(name).connections or coordinator.hosts.is_paused(name):
+            return False
+        is_working = any(each.reason in (reasons.COMPARING, reasons.APPLYING) for each in status.pending)
+        return is_working or status.observed_generation < coordinator.publisher.generation(name)
+
+    async def wait() -> None:
+        while any(map(is_copying, names)):
+            await coordinator.changed.wait(coordinator.changed.count, 1.0)
+
+    with contextlib.suppress(TimeoutError):
+        await within(COPY_TIMEOUT_S, wait())
+    return [name for name in names if sessions.not_converged(name, coordinator.publisher.generation(name))]

@@ -1,0 +1,216 @@
+"""CoreDNS as kubeadm installs it (cmd/kubeadm/app/phases/addons/dns), placed so that it survives a host."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from kubefort.kubeadm.kubelet import dns_servers
+from kubefort.kubeadm.names import ZONE
+from kubefort.model.cluster import Cluster
+from kubefort.model.document import Object
+from kubefort.model.spec import Artifact
+from kubefort.model.versions import Rules, image_version
+from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
+    SYSTEM,
+    account,
+    binding,
+    config_map,
+    image,
+    role,
+    rule,
+    service_account,
+)
+from kubefort_coordinator.core.clients.kubernetes.scheduling import tolerates
+
+BUDGET = "kubefort-coredns"
+HOSTNAME = "kubernetes.io/hostname"
+PLACEMENT = ("affinity", "nodeName", "nodeSelector", "tolerations", "topologySpreadConstraints")
+"""The fields of the pod's spec that belong to the owner once the Deployment exists."""
+
+_NAME = "coredns"
+_LEAVE_UNREACHABLE = {
+    "key": "node.kubernetes.io/unreachable",
+    "operator": "Exists",
+    "effect": "NoExecute",
+    "tolerationSeconds": 30,
+}
+_LABELS = {"k8s-app": "kube-dns"}
+_HEALTH, _READY = 8080, 8181
+_CACHE_DISABLE_SINCE = (1, 9, 4)
+"""The first CoreDNS whose cache plugin accepts `disable` (coredns#5540). Older ones exit when they read it."""
+
+
+def coredns(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
+    """Return the RBAC objects, the Corefile, the Deployment, and the Service at the tenth service address."""
+    reference = image(artifacts, _NAME)
+    return [
+        service_account(_NAME),
+        role("system:coredns", _rbac_rules(rules)),
+        binding("system:coredns", "system:coredns", [account(_NAME)]),
+        config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules, reference)}),
+        _service(dns_servers(cluster)[0], rules),
+        _deployment(reference, rules),
+    ]
+
+
+def corefile(domain: str, rules: Rules, reference: str) -> str:
+    """Return kubeadm's Corefile, without the options that the CoreDNS in the image `reference` does not support."""
+    supported = (image_version(reference) or _CACHE_DISABLE_SINCE) >= _CACHE_DISABLE_SINCE
+    return _corefile(domain, cache_cluster_names=rules.minor < 32 or not supported)
+
+
+def is_default_corefile(text: str) -> bool:
+    """Return whether `text` is an unedited Corefile of any version, as Kubefort or kubeadm writes it."""
+    found = re.search(r"^ +kubernetes (\S+) ", text, re.MULTILINE)
+    return found is not None and any(text == _corefile(found[1], cached) for cached in (True, False))
+
+
+def _corefile(domain: str, cache_cluster_names: bool) -> str:
+    cache = "    cache 30\n"
+    if not cache_cluster_names:
+        cache = f"    cache 30 {{\n       disable success {domain}\n       disable denial {domain}\n    }}\n"
+    return (
+        ".:53 {\n"
+        "    errors\n"
+        "    health {\n"
+        "       lameduck 5s\n"
+        "    }\n"
+        "    ready\n"
+        f"    kubernetes {domain} in-addr.arpa ip6.arpa {{\n"
+        "       pods insecure\n"
+        "       fallthrough in-addr.arpa ip6.arpa\n"
+        "       ttl 30\n"
+        "    }\n"
+        "    prometheus :9153\n"
+        "    forward . /etc/resolv.conf {\n"
+        "       max_concurrent 1000\n"
+        "    }\n"
+        f"{cache}"
+        "    loop\n"
+        "    reload\n"
+        "    loadbalance\n"
+        "}\n"
+    )
+
+
+def _rbac_rules(rules: Rules) -> list[Object]:
+    granted = [rule(["endpoints", "services", "pods", "namespaces"], ["list", "watch"])]
+    if rules.minor < 26:
+        granted.append(rule(["nodes"], ["get"]))
+    # kubeadm grants this only from 1.22 on, but a bundle may contain a newer CoreDNS that needs it.
+    return [*granted, rule(["endpointslices"], ["list", "watch"], group="discovery.k8s.io")]
+
+
+def _service(address: str, rules: Rules) -> Object:
+    ports = [("dns", 53, "UDP"), ("dns-tcp", 53, "TCP"), ("metrics", 9153, "TCP")]
+    return {
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {
+            "name": "kube-dns",
+            "namespace": SYSTEM,
+            "annotations": {"prometheus.io/port": "9153", "prometheus.io/scrape": "true"},
+            "labels": {
+                **_LABELS,
+                "kubernetes.io/cluster-service": "true",
+                "kubernetes.io/name": "CoreDNS" if rules.minor >= 21 else "KubeDNS",
+            },
+        },
+        "spec": {
+            "clusterIP": address,
+            "ports": [{"name": n, "port": p, "protocol": t, "targetPort": p} for n, p, t in ports],
+            "selector": _LABELS,
+        },
+    }
+
+
+def _deployment(reference: str, rules: Rules) -> Object:
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": _NAME, "namespace": SYSTEM, "labels": _LABELS},
+        "spec": {
+            "replicas": 2,
+            "selector": {"matchLabels": _LABELS},
+            "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 1}},
+            "template": {"metadata": {"labels": _LABELS}, "spec": _pod(reference, rules)},
+        },
+    }
+
+
+def _pod(reference: str, rules: Rules) -> Object:
+    keys = [*(["node-role.kubernetes.io/master"] if rules.minor < 26 else []), "node-role.kubernetes.io/control-plane"]
+    return {
+        "affinity": _anti_affinity(HOSTNAME, ZONE),
+        "containers": [_container(reference, rules)],
+        "dnsPolicy": "Default",
+        "nodeSelector": {"kubernetes.io/os": "linux"},
+        "priorityClassName": "system-cluster-critical",
+        "serviceAccountName": _NAME,
+        "tolerations": [
+            {"key": "CriticalAddonsOnly", "operator": "Exists"},
+            *({"key": key, "effect": "NoSchedule"} for key in keys),
+            _LEAVE_UNREACHABLE,
+        ],
+        "volumes": [
+            {"name": "config-volume", "configMap": {"name": _NAME, "items": [{"key": "Corefile", "path": "Corefile"}]}}
+        ],
+    }
+
+
+def _anti_affinity(*topology_keys: str) -> Object:
+    selector = {"matchExpressions": [{"key": "k8s-app", "operator": "In", "values": ["kube-dns"]}]}
+    terms = [{"weight": 100, "podAffinityTerm": {"labelSelector": selector, "topologyKey": k}} for k in topology_keys]
+    return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
+
+
+def missing_placement(pod: Object) -> Object:
+    """Return the fields to change in the spec of a pod that kubeadm has defined. What its owner has set stays."""
+    changes: Object = {}
+    if pod.get("affinity") in (None, _anti_affinity(HOSTNAME)) and not pod.get("topologySpreadConstraints"):
+        changes["affinity"] = _anti_affinity(HOSTNAME, ZONE)
+    if not tolerates(pod, _LEAVE_UNREACHABLE):
+        changes["tolerations"] = [*(pod.get("tolerations") or ()), _LEAVE_UNREACHABLE]
+    return changes
+
+
+def disruption_budget(minor: int) -> Object:
+    """Return the budget that lets drains evict one pod at a time."""
+    spec: Object = {"maxUnavailable": 1, "selector": {"matchLabels": _LABELS}}
+    return {
+        "apiVersion": "policy/v1" if minor >= 21 else "policy/v1beta1",
+        "kind": "PodDisruptionBudget",
+        "metadata": {"name": BUDGET, "namespace": SYSTEM},
+        "spec": spec | ({"unhealthyPodEvictionPolicy": "AlwaysAllow"} if minor >= 27 else {}),
+    }
+
+
+def _container(reference: str, rules: Rules) -> Object:
+    ports = [("dns", 53, "UDP"), ("dns-tcp", 53, "TCP"), ("metrics", 9153, "TCP")]
+    if rules.named_probe_ports:
+        ports += [("liveness-probe", _HEALTH, "TCP"), ("readiness-probe", _READY, "TCP")]
+    health: object = "liveness-probe" if rules.named_probe_ports else _HEALTH
+    ready: object = "readiness-probe" if rules.named_probe_ports else _READY
+    return {
+        "name": _NAME,
+        "image": reference,
+        "imagePullPolicy": "IfNotPresent",
+        "args": ["-conf", "/etc/coredns/Corefile"],
+        "ports": [{"name": n, "containerPort": p, "protocol": t} for n, p, t in ports],
+        "livenessProbe": {
+            "failureThreshold": 5,
+            "httpGet": {"path": "/health", "port": health, "scheme": "HTTP"},
+            "initialDelaySeconds": 60,
+            "successThreshold": 1,
+            "timeoutSeconds": 5,
+        },
+        "readinessProbe": {"httpGet": {"path": "/ready", "port": ready, "scheme": "HTTP"}, "periodSeconds": 2},
+        "resources": {"limits": {"memory": "170Mi"}, "requests": {"cpu": "100m", "memory": "70Mi"}},
+        "securityContext": {
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"add": ["NET_BIND_SERVICE"], "drop": ["ALL" if rules.minor >= 26 else "all"]},
+            "readOnlyRootFilesystem": True,
+        },
+        "volumeMounts": [{"name": "config-volume", "mountPath": "/etc/coredns", "readOnly": True}],
+    }

@@ -1,0 +1,39 @@
+"""kubeadm's RBAC bindings (cmd/kubeadm/app/phases/bootstraptoken/node/tlsbootstrap.go, kubeconfig.go)."""
+
+from __future__ import annotations
+
+from kubefort.model.document import Object
+from kubefort.model.versions import Rules
+from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
+    BOOTSTRAPPERS,
+    NODES,
+    binding,
+    group,
+    role,
+    rule,
+    user,
+)
+
+_CSR = "system:certificates.k8s.io:certificatesigningrequests"
+
+
+def rbac(rules: Rules) -> list[Object]:
+    """Return the cluster roles and bindings, except those for reading ConfigMaps."""
+    token = [group(BOOTSTRAPPERS)]
+    return [
+        *(
+            [binding("kubeadm:cluster-admins", "cluster-admin", [group("kubeadm:cluster-admins")])]
+            if rules.cluster_admins_binding
+            else []
+        ),
+        role("kubeadm:get-nodes", [rule(["nodes"], ["get"])]),
+        binding("kubeadm:get-nodes", "kubeadm:get-nodes", token),
+        binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", token),
+        binding("kubeadm:node-autoapprove-bootstrap", f"{_CSR}:nodeclient", token),
+        binding("kubeadm:node-autoapprove-certificate-rotation", f"{_CSR}:selfnodeclient", [group(NODES)]),
+        # kubeadm creates this since 1.36.1 and in late patches of 1.33 to 1.35. It is harmless in every version, and
+        # lets a certificate without an organization, issued during an upgrade, work immediately.
+        binding(
+            "kubeadm:apiserver-kubelet-client", "system:kubelet-api-admin", [user("kube-apiserver-kubelet-client")]
+        ),
+    ]

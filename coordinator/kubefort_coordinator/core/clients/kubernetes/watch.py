@@ -1,0 +1,142 @@
+"""Keep a small copy of a collection up to date by listing it once and then watching it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+from urllib.parse import urlencode
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.document import Object
+from kubefort.system import log
+from kubefort.system.retry import backoff, within
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.statuses import parse
+
+T = TypeVar("T")
+
+LOG = log.get("watch")
+PAGE = 100
+WATCH_S = 60
+"""Each watch ends after this time and the next goes to another server, because a server can be up but cut off."""
+
+
+def key_of(found: Object) -> str:
+    """Return namespace/name, or the name of an object that has no namespace."""
+    metadata = found["metadata"]
+    return f"{metadata['namespace']}/{metadata['name']}" if metadata.get("namespace") else str(metadata["name"])
+
+
+class Mirror(Generic[T]):
+    """The summaries of a collection's objects, by `key_of`. They stay as they are while the API is unreachable.
+
+    Args:
+        paths: The collection's path, followed by its paths in older Kubernetes versions.
+        summarize: Returns what to keep of an object, or None to keep nothing.
+        changed: Called after a list or an error, and whenever a summary has changed.
+        labels: A label selector.
+
+    Attributes:
+        items: None until the first list is complete.
+        error: Why the copy may be outdated, or "".
+    """
+
+    def __init__(
+        self,
+        paths: Sequence[str],
+        summarize: Callable[[Object], T | None],
+        changed: Callable[[], None],
+        labels: str = "",
+    ) -> None:
+        self.items: dict[str, T] | None = None
+        self.error = ""
+        self._paths, self._summarize, self._changed = paths, summarize, changed
+        self._query = {"labelSelector": labels} if labels else {}
+        self._path, self._version, self._turn = paths[0], "", 0
+
+    async def run(self, connect: Callable[[], KubernetesClient]) -> None:
+        """List and watch until cancelled. `connect` is called for each request, because servers and CAs change."""
+        pauses = backoff(0.5, 5.0)
+        while True:
+            try:
+                if not self._version:
+                    await self._list(connect())
+                await self._watch(connect())
+                pauses = backoff(0.5, 5.0)
+            except KubefortError as error:
+                if not self.error:
+                    LOG.info("cannot watch", path=self._path, error=error.message)
+                self._version, self.error = "", error.message
+                self._changed()
+            await asyncio.sleep(next(pauses))
+
+    async def _list(self, api: KubernetesClient) -> None:
+        for path in self._paths:
+            self._path = path
+            try:
+                await self._list_pages(api)
+            except ApiError as error:
+                if error.code != 404 or path == self._paths[-1]:
+                    raise
+            else:
+                return
+
+    async def _list_pages(self, api: KubernetesClient) -> None:
+        items: dict[str, T] = {}
+        query = {**self._query, "limit": str(PAGE)}
+        while True:
+            page = await api.request("GET", f"{self._path}?{urlencode(query)}")
+            for each in page.get("items") or ():
+                if (summary := self._summarize(each)) is not None:
+                    items[key_of(each)] = summary
+            metadata = page.get("metadata") or {}
+            if not metadata.get("resourceVersion"):  # an empty response must not pass for an empty collection
+                raise Unavailable(f"the list of {self._path} has no resource version")
+            if not metadata.get("continue"):
+                break
+            query["continue"] = metadata["continue"]
+        self.items, self._version, self.error = items, metadata["resourceVersion"], ""
+        self._changed()
+
+    async def _watch(self, api: KubernetesClient) -> None:
+        """Follow one watch to its end, on the next server that works. Raises Unavailable if none does."""
+        failure = Unavailable("no API server is known")
+        for _ in api.servers:
+            self._turn += 1
+            try:
+                return await within(
+                    WATCH_S + api.timeout, self._follow(api, api.servers[self._turn % len(api.servers)])
+                )
+            except TimeoutError:
+                failure = Unavailable(f"the watch of {self._path} did not end in time")
+            except Unavailable as error:
+                failure = error
+        raise failure
+
+    async def _follow(self, api: KubernetesClient, server: str) -> None:
+        query = {"watch": "1", "allowWatchBookmarks": "true", "timeoutSeconds": str(WATCH_S), **self._query}
+        path = f"{self._path}?{urlencode({**query, 'resourceVersion': self._version})}"
+        async with contextlib.aclosing(api.lines(server, path)) as lines:
+            async for line in lines:
+                try:
+                    event = parse(line)
+                    kind, found = event["type"], event["object"]
+                except (ValueError, KeyError, TypeError) as error:
+                    raise Unavailable(f"{server} sent an invalid watch event") from error
+                if kind == "ERROR":  # usually 410: the resource version is too old
+                    self._version = ""
+                    return
+                self._version = found["metadata"]["resourceVersion"]
+                if kind != "BOOKMARK":
+                    self._update(key_of(found), None if kind == "DELETED" else self._summarize(found))
+
+    def _update(self, key: str, summary: T | None) -> None:
+        if self.items is None or self.items.get(key) == summary:
+            return
+        if summary is None:
+            del self.items[key]
+        else:
+            self.items[key] = summary
+        self._changed()

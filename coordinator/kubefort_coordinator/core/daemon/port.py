@@ -1,0 +1,98 @@
+"""One port of the coordinator: a listener that enforces the limits, and the gRPC server behind it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import tempfile
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import grpc.aio
+from kubefort.errors import KubefortError
+from kubefort_coordinator.core.api.authorization import Caller
+from kubefort_coordinator.core.api.transport.limits import KIB, Limits
+from kubefort_coordinator.core.api.transport.listener import Listener
+from kubefort_coordinator.core.api.transport.metering import MeteringInterceptor
+from kubefort_coordinator.core.state.records import Records
+
+_OPTIONS = (
+    # Only a last resort: clients ping more often, and Connection notices when they stop or their host dies.
+    ("grpc.keepalive_time_ms", 120_000),
+    ("grpc.keepalive_timeout_ms", 20_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.min_recv_ping_interval_without_data_ms", 1_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_connection_idle_ms", 300_000),
+    ("grpc.enable_channelz", 0),  # statistics that nothing reads, in memory for each connection
+    # Do not set grpc.tsi.max_frame_size to save memory: gRPC 1.85 then corrupts responses of certain sizes.
+    # A fixed window for each call. One that grows lets an unread log use up its host's quota of bytes.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 256 * KIB),
+    ("grpc.max_metadata_size", 4 * KIB),
+    ("grpc.absolute_max_metadata_size", 4 * KIB),
+    # The listener counts bytes on the wire, which says nothing about the size of a compressed message.
+    ("grpc.compression_enabled_algorithms_bitset", 1),
+    ("grpc.per_message_decompression", 0),
+)
+
+
+class Port:
+    """A gRPC server with limits. Add the services to `server` before `start`."""
+
+    def __init__(
+        self,
+        records: Records,
+        interceptors: Sequence[Any],
+        limits: Limits,
+        *,
+        streams: int,
+        message_bytes: int,
+        turned_away: Callable[[Caller], None] = lambda _: None,
+    ) -> None:
+        """`streams` is the number of concurrent calls on a connection, and `message_bytes` the largest request."""
+        own = (("grpc.max_concurrent_streams", streams), ("grpc.max_receive_message_length", message_bytes))
+        metering = MeteringInterceptor(records, lambda: self.listener, turned_away)
+        self.server = grpc.aio.server(interceptors=(metering, *interceptors), options=(*_OPTIONS, *own))
+        self.listener: Listener
+        self._limits = limits
+        self._open = contextlib.ExitStack()
+
+    def bind(self, listen: str, port: int, credentials: Any, is_worker: Callable[[str], bool]) -> int:
+        """Bind the port, and return its number. Raises KubefortError if it is in use. See Listener for `is_worker`."""
+        # The socket's file is deleted at once. Only this process can reach it then, and a crash leaves nothing behind.
+        with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:
+            self.server.add_secure_port(f"unix:{directory}/grpc", credentials)
+            descriptor = os.open(f"{directory}/grpc", os.O_PATH)
+        self._open.callback(os.close, descriptor)
+        self.listener = Listener(listen_on(listen, port), f"/proc/self/fd/{descriptor}", self._limits, is_worker)
+        self._open.callback(self.listener.close)
+        return self.listener.port
+
+    async def start(self) -> None:
+        await self.server.start()
+        self.listener.start()
+
+    async def stop(self) -> None:
+        with self._open:
+            if hasattr(self, "listener"):
+                self.listener.stop_accepting()
+            await self.server.stop(0.2)
+            await asyncio.sleep(0)  # relay gRPC's last frames
+
+
+def listen_on(listen: str, port: int) -> socket.socket:
+    """Return a listening TCP socket. Raises KubefortError if the port is in use."""
+    host = listen.strip("[]")
+    everywhere = host == "::"
+    if everywhere and not socket.has_dualstack_ipv6():
+        host, everywhere = "", False
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host, port), family=family, backlog=4096, dualstack_ipv6=everywhere)
+    except OSError as error:
+        hint = f"run `ss -ltnp sport = :{port}` to see what uses it"
+        raise KubefortError(f"cannot listen on port {port}", hint) from error

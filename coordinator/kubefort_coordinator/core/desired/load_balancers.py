@@ -1,0 +1,100 @@
+"""Decide which API server load balancer each host runs, which backends it has, and where clients connect. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from kubefort.errors import Refused
+from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, host_port, public_port, split_endpoint
+from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
+from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
+from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerKind
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+
+
+def balanced(record: ClusterRecord | None) -> bool:
+    """Return whether the cluster uses load balancers that Kubefort manages."""
+    return record is not None and record.cluster.load_balancer in (*BALANCERS, "local")
+
+
+def kind_of(kind: LoadBalancer) -> BalancerKind | None:
+    """Return the load balancer to run, or None. `local` uses haproxy, because it can probe /readyz."""
+    return "haproxy" if kind == "local" else next((each for each in BALANCERS if each == kind), None)
+
+
+def kind_for(kind: LoadBalancer, role: Role) -> BalancerKind | None:
+    """Return the load balancer that a host with this role runs, or None."""
+    return kind_of(kind) if role == (WORKER if kind == "local" else CONTROL_PLANE) else None
+
+
+def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
+    """Raise Refused if the load balancer runs in a container and the bundle has no image for it."""
+    balancer = kind_of(cluster.load_balancer)
+    if balancer is None or cluster.component(balancer).run_mode == "systemd":
+        return
+    if not any(each.kind == "image" and each.name == balancer for each in artifacts):
+        version = cluster.kubernetes_version
+        raise Refused(
+            f"the bundle for {version} has no {balancer} image",
+            f"recreate it with `kfctl bundle create {version} --image {BALANCER_IMAGES[balancer]}` and add it,\n"
+            f"or use the systemd run mode, which requires the distribution's {balancer} package on the hosts",
+        )
+
+
+def default_endpoint(cluster: Cluster, hosts: Iterable[HostRecord]) -> str:
+    """Return the endpoint that an empty setting stands for: the virtual IP, or else a control-plane host.
+
+    That is the host at which `cluster.endpoint` is, if there is one, and otherwise the first by name.
+    """
+    planes = [each.address for each in sorted(hosts, key=lambda each: each.name) if each.role == CONTROL_PLANE]
+    current = split_endpoint(cluster.endpoint)[0]
+    address = cluster.vip.address if cluster.vip else current if current in planes or not planes else planes[0]
+    return host_port(address, public_port(cluster))
+
+
+def endpoint_after(old: Cluster, new: Cluster, hosts: Collection[HostRecord]) -> str:
+    """Return the endpoint after a change of the load balancer or the virtual IP, if the operator gives none.
+
+    An address that Kubefort would have chosen follows the virtual IP, and such a port follows the load balancer.
+    """
+    (address, port), chosen = split_endpoint(old.endpoint), default_endpoint(new, hosts)
+    if old.load_balancer == "external":
+        return old.endpoint if new.load_balancer == "external" else chosen
+    if old.vip != new.vip and address == split_endpoint(default_endpoint(old, hosts))[0]:
+        address = split_endpoint(chosen)[0]
+    return host_port(address, public_port(new) if port == public_port(old) else port)
+
+
+def kind_on(record: ClusterRecord, host: HostRecord) -> BalancerKind | None:
+    """Return the load balancer that a host should run now, even while the cluster switches to another kind."""
+    if host.balancer:
+        return None if host.balancer == "none" else host.balancer
+    return kind_for(record.cluster.load_balancer, host.role)
+
+
+def balancer_of(record: ClusterRecord, host: HostRecord, hosts: Iterable[HostRecord]) -> Balancer | None:
+    """Return the load balancer part of a host's spec. Control planes use another port: the API server has 6443."""
+    balancer = kind_on(record, host)
+    if balancer is None:
+        return None
+    servers = api_servers(record, hosts)
+    if host.role == CONTROL_PLANE:
+        return Balancer(balancer, record.cluster.load_balancer_port, servers)
+    return Balancer(balancer, API_PORT, servers, LOOPBACK)
+
+
+def api_servers(record: ClusterRecord, hosts: Iterable[HostRecord]) -> tuple[str, ...]:
+    """Return the backend addresses: the joined control planes, except the drained one unless it is the only one.
+
+    A joining host is added when its node is Ready. Until any host has joined, the first host is the only backend.
+    """
+    planes = [each for each in hosts if each.role == CONTROL_PLANE]
+    serving = [each for each in planes if each.joined and STAGES.index(each.stage) >= STAGES.index("control-plane")]
+    chosen = serving or [each for each in planes if each.name == record.first] or planes
+    undrained = [each for each in chosen if each.name != record.drained_api_server]
+    return tuple(sorted(each.address for each in undrained or chosen))
+
+
+def balancer_mode(host: HostRecord) -> Mapping[str, RunMode]:
+    """Return the host's load balancer run mode if it overrides the cluster's."""
+    return {name: mode for name, mode in host.run_modes.items() if name in BALANCERS}

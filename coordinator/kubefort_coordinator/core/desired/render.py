@@ -1,0 +1,337 @@
+"""Render each host's NodeSpec from the records. No I/O; no other module decides what a spec contains."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import ipaddress
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import host_capacity, node_prefix
+from kubefort.kubeadm.kubelet import for_host
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
+from kubefort.model import bgp
+from kubefort.model.cluster import (
+    CONTROL_PLANE,
+    SETTINGS,
+    CAName,
+    Cluster,
+    ComponentSettings,
+    EtcdSnapshots,
+    ProvidedCA,
+    RunMode,
+)
+from kubefort.model.host_files import files_for
+from kubefort.model.removed_flags import in_version
+from kubefort.model.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
+from kubefort_coordinator.core.desired.key_versions import rotated_keys, rotating_keys
+from kubefort_coordinator.core.desired.load_balancers import balancer_mode, balancer_of
+from kubefort_coordinator.core.desired.service_addresses import SERVICE_FIELDS, with_addresses_of
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+
+_WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
+_NODE_PORTS = "service-node-port-range"
+MAX_CANDIDATES = 16
+
+_network = functools.lru_cache(8)(ipaddress.ip_network)
+
+_FIELDS = [(each, SETTINGS[each.name]) for each in msgspec.structs.fields(Cluster)]
+_TYPES = {each.name: each.type for each, setting in _FIELDS if setting.change in ("at-once", "rollout")}
+_COORDINATOR_ONLY = {
+    each.name: each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory()
+    for each, setting in _FIELDS
+    if not setting.on_hosts
+}
+"""The defaults that hosts get in place of the settings on which they do not act."""
+
+
+def reaches(host: HostRecord, stage: Stage) -> bool:
+    """Return whether a host's desired stage is `stage` or a later one."""
+    return STAGES.index(host.stage) >= STAGES.index(stage)
+
+
+def pod_cidrs(cluster: Cluster, index: int) -> tuple[str, ...]:
+    """Return host number `index`'s CIDR in each pod subnet.
+
+    Return () if another network plugin assigns pod addresses. Raises InvalidInput if a subnet is exhausted.
+    """
+    if cluster.pod_network != "routed":
+        return ()
+    return tuple(_part(cluster, subnet, index) for subnet in cluster.pod_subnets)
+
+
+def _part(cluster: Cluster, text: str, index: int) -> str:
+    subnet = _network(text)
+    prefix = node_prefix(cluster, subnet)
+    if index >= (capacity := host_capacity(cluster, subnet)):
+        raise InvalidInput(
+            f"pod subnet {subnet} has no /{prefix} left: it holds {capacity} hosts, and this would be host {index + 1}",
+            "remove a host with `kfctl node remove NAME`; podSubnets cannot be changed, so more hosts need a new "
+            "cluster with a larger subnet",
+        )
+    return f"{subnet.network_address + (index << subnet.max_prefixlen - prefix)}/{prefix}"
+
+
+def pod_index_of(cluster: Cluster, cidrs: tuple[str, ...]) -> int | None:
+    """Reverse `pod_cidrs`. Return None if `cidrs` are not those of any host number."""
+    with contextlib.suppress(ValueError, IndexError, InvalidInput):
+        own, subnet = ipaddress.ip_network(cidrs[0]), _network(cluster.pod_subnets[0])
+        index = (int(own.network_address) - int(subnet.network_address)) // own.num_addresses
+        return index if index >= 0 and pod_cidrs(cluster, index) == cidrs else None
+    return None
+
+
+def free_pod_index(hosts: Iterable[HostRecord]) -> int:
+    """Return the lowest unused pod CIDR index."""
+    taken = {host.pod_index for host in hosts}
+    return next(index for index in range(len(taken) + 1) if index not in taken)
+
+
+def node_of(cluster: Cluster, host: HostRecord) -> Node:
+    """Return the desired Kubernetes node of a host."""
+    return Node(
+        name=host.name,
+        address=host.address,
+        role=host.role,
+        pod_cidrs=pod_cidrs(cluster, host.pod_index),
+        labels=host.labels,
+        taints=host.taints,
+        second_address=second_address(cluster, host) or "",
+        previous_addresses=host.previous_addresses,
+    )
+
+
+def peer_of(cluster: Cluster, host: HostRecord) -> Node:
+    """Return a host's node as the other hosts see it. They have no route to the pods of a host that was left behind."""
+    node = node_of(cluster, host)
+    return msgspec.structs.replace(node, pod_cidrs=()) if host.left_behind else node
+
+
+def labelled_node_of(cluster: Cluster, host: HostRecord) -> Node:
+    """Return `node_of`, plus the label that excludes the kube-proxy DaemonSet if the host runs its own kube-proxy."""
+    node = node_of(cluster, host)
+    own = run_modes(cluster, host)[PROXY] != "static-pod"
+    return msgspec.structs.replace(node, labels={**node.labels, OWN_PROXY: ""}) if own else node
+
+
+def second_address(cluster: Cluster, host: HostRecord) -> str | None:
+    """Return the host's address in the other IP family: "" unless the cluster is dual-stack, None if it is missing."""
+    if len({":" in subnet for subnet in cluster.pod_subnets}) < 2:
+        return ""
+    virtual = cluster.vip.address if cluster.vip else ""
+    others = (each for each in host.facts.addresses if (":" in each) != (":" in host.address) and each != virtual)
+    return next(others, None)
+
+
+def run_modes(cluster: Cluster, host: HostRecord) -> dict[str, RunMode]:
+    """Return component → run mode on a host. For a worker, the only component is kube-proxy."""
+    return {name: host.run_modes.get(name) or cluster.component(name).run_mode for name in components_of(host.role)}
+
+
+def with_run_modes(cluster: Cluster, modes: Mapping[str, RunMode]) -> Cluster:
+    """Return a copy of the cluster with these run modes."""
+    changed = {
+        name: msgspec.structs.replace(cluster.component(name), run_mode=mode)
+        for name, mode in modes.items()
+        if cluster.component(name).run_mode != mode
+    }
+    return msgspec.structs.replace(cluster, components={**cluster.components, **changed}) if changed else cluster
+
+
+def with_settings(cluster: Cluster, settings: Mapping[str, ComponentSettings]) -> Cluster:
+    """Return a copy of the cluster with these component settings, keeping the run modes."""
+    changed = {
+        name: msgspec.structs.replace(new, run_mode=cluster.component(name).run_mode) for name, new in settings.items()
+    }
+    return msgspec.structs.replace(cluster, components={**cluster.components, **changed}) if changed else cluster
+
+
+def with_fields(cluster: Cluster, fields: Mapping[str, object]) -> Cluster:
+    """Return a copy of the cluster with these fields, given as JSON data. Raises InvalidInput if one is invalid."""
+    if not fields:
+        return cluster
+    try:
+        return msgspec.structs.replace(
+            cluster, **{name: msgspec.convert(fields[name], _TYPES[name]) for name in fields}
+        )
+    except (KeyError, msgspec.ValidationError) as error:
+        raise InvalidInput(f"cannot change the cluster settings: invalid field: {error}") from error
+
+
+def cluster_of(cluster: Cluster, host: HostRecord) -> Cluster:
+    """Return the settings that a host uses. They differ from the cluster's while a change rolls out."""
+    return with_fields(with_settings(cluster, host.settings), host.fields)
+
+
+def artifacts_for(cluster: Cluster, host: HostRecord, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
+    """Return the artifacts that a host needs. A component's binary is needed only in the systemd run mode."""
+    modes = run_modes(cluster, host)
+    if host.role == CONTROL_PLANE:
+        return tuple(
+            artifact
+            for artifact in artifacts
+            if artifact.kind == "image" or modes.get(artifact.name, "systemd") == "systemd"
+        )
+    return tuple(
+        artifact
+        for artifact in artifacts
+        if (
+            artifact.name in _WORKERS_BINARIES or modes.get(artifact.name) == "systemd"
+            if artifact.kind == "binary"
+            else artifact.name not in CONTROL_PLANE_COMPONENTS
+        )
+    )
+
+
+def version_of(record: ClusterRecord, host: HostRecord) -> str:
+    """Return a host's Kubernetes version. During an upgrade, this is the old version until all hosts are done."""
+    return host.version or record.cluster.kubernetes_version
+
+
+def running_version(record: ClusterRecord, host: HostRecord) -> str:
+    """Return the Kubernetes version that a host runs: the old one until its own upgrade is done."""
+    return (
+        host.node_upgrade.version
+        if host.node_upgrade is not None and host.node_upgrade.done
+        else version_of(record, host)
+    )
+
+
+def bootstrap_sample(record: ClusterRecord) -> tuple[str, ...]:
+    """Return the hosts that each host of the bootstrap checks its route to, for the pod network or for VRRP."""
+    has_vrrp = record.cluster.vip is not None and not record.announces_vip
+    is_checked = not record.bootstrapped and (record.cluster.pod_network == "routed" or has_vrrp)
+    return tuple(entry.name for entry in record.expected[:MAX_CANDIDATES]) if is_checked else ()
+
+
+def render(
+    record: ClusterRecord,
+    hosts: Iterable[HostRecord],
+    host: HostRecord,
+    artifacts: Iterable[Artifact],
+    upcoming: Iterable[Artifact] = (),
+    secrets: Mapping[str, str] | None = None,
+    bundles: Mapping[str, tuple[Artifact, ...]] | None = None,
+) -> NodeSpec:
+    """Return a host's spec, with generation 0.
+
+    Of the `hosts`, only the control-plane hosts and the `bootstrap_sample` matter. `artifacts` belong to the host's
+    version and `upcoming` to its upgrade target. See NodeSpec for `secrets` and `bundles`.
+    """
+    cluster = for_host(cluster_of(record.cluster, host), host.kubelet)
+    cluster = msgspec.structs.replace(
+        cluster, files=files_for(cluster, host.role), bgp=bgp.of_host(cluster.bgp, host), **_COORDINATOR_ONLY
+    )
+    if host.untainted:
+        cluster = msgspec.structs.replace(cluster, control_plane_workloads=True)
+    record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
+    hosts, node_upgrade = tuple(hosts), host.node_upgrade
+    peers = sorted(
+        (
+            other
+            for other in hosts
+            if other.role == CONTROL_PLANE and other.name != host.name and reaches(other, "prepared")
+        ),
+        key=lambda other: other.name,
+    )
+    settings = with_run_modes(record.cluster, {**run_modes(record.cluster, host), **balancer_mode(host)})
+    balancer = balancer_of(record, host, hosts)
+    return NodeSpec(
+        generation=0,
+        cluster=settings if host.role == CONTROL_PLANE else _worker_settings(settings, balancer),
+        node=node_of(record.cluster, host),
+        stage=host.stage,
+        peers=tuple(peer_of(record.cluster, other) for other in peers),
+        candidates=_candidates(record, hosts, host),
+        etcd=host.etcd if host.role == CONTROL_PLANE else None,
+        artifacts=artifacts_for(record.cluster, host, artifacts),
+        ignored_checks=tuple(dict.fromkeys((*record.ignored_checks, *host.ignored_checks))),
+        balancer=balancer,
+        paused_until=host.paused_until,
+        restarts=host.restarts,
+        secrets=dict(secrets or {}),
+        rotating_keys=rotating_keys(record, host),
+        key_versions=rotated_keys(record, host),
+        renew_before=host.renew_before,
+        upgrade=Upgrade(node_upgrade.version, artifacts_for(cluster, host, upcoming), node_upgrade.step)
+        if node_upgrade
+        else None,
+        smoke_test=host.smoke_test,
+        snapshots=host.snapshots,
+        restore_check=host.restore_check,
+        accepted_data=host.accepted_data,
+        term=record.term,
+        adopted=host.adopted,
+        store_epoch=record.store_epoch,
+        bundles=dict(bundles or {}) if host.role == CONTROL_PLANE else {},
+        self_upgrade=host.self_upgrade,
+        containerd=host.containerd,
+        reboot=host.reboot.request,
+        tunnel=record.tunnel if cluster.announces_pods else "",
+        vip_leaving=record.announces_vip and record.drained_api_server == host.name and host.role == CONTROL_PLANE,
+        **(_virtual_ip(record) if host.role == CONTROL_PLANE else {}),
+    )
+
+
+def _worker_settings(cluster: Cluster, balancer: Balancer | None) -> Cluster:
+    """Return the settings for a worker that runs `balancer`. Those of the control plane can hold credentials.
+
+    It keeps the NodePort range for its firewall, and the API server's SANs, which its own certificate must not have.
+    """
+    own = ("kubelet", "containerd", PROXY, *((balancer.kind,) if balancer else ()))
+    components = {name: settings for name, settings in cluster.components.items() if name in own}
+    if ports := cluster.component("kube-apiserver").flag(_NODE_PORTS):
+        components["kube-apiserver"] = ComponentSettings(extra_args={_NODE_PORTS: ports})
+    external: dict[CAName, ProvidedCA] = {name: ProvidedCA("") for name in cluster.external_cas if name == "kubernetes"}
+    return msgspec.structs.replace(
+        cluster,
+        components=components,
+        certificate_authorities=external,
+        etcd_snapshots=EtcdSnapshots(),
+        external_etcd=(),
+        etcd_cert_sans=(),
+    )
+
+
+def _candidates(record: ClusterRecord, hosts: Iterable[HostRecord], host: HostRecord) -> tuple[Node, ...]:
+    """Return the hosts that are checked together with `host`, and so are not its peers yet."""
+    names = {*bootstrap_sample(record)} - {host.name} if host.stage == "enrolled" else ()
+    return tuple(node_of(record.cluster, each) for each in hosts if each.name in names and each.stage == "enrolled")
+
+
+def _virtual_ip(record: ClusterRecord) -> dict[str, Any]:
+    names = ("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "other_vips")
+    return {name: getattr(record, name) for name in names}
+
+
+HOST_OWNED_FIELDS = ("renew_before", "restarts", "snapshots")
+"""Spec fields that a restored coordinator copies from a diverged host, whose values are newer."""
+
+
+_STORE = ("store_epoch", "bundles")
+
+
+def changed_since(held: NodeSpec, published: NodeSpec, now: float) -> list[str]:
+    """Return the fields in which the host's spec differs from the published one.
+
+    The generation, the term, the store fields, SERVICE_FIELDS and HOST_OWNED_FIELDS are ignored. So is a pause that is
+    over at `now`.
+    """
+    if held.paused_until <= now:
+        held = msgspec.structs.replace(held, paused_until=published.paused_until)
+    ignored = ("generation", "term", *_STORE, *SERVICE_FIELDS, *HOST_OWNED_FIELDS)
+    fields = [name for name in NodeSpec.__struct_fields__ if name not in ignored]
+    return [name for name in fields if getattr(held, name) != getattr(published, name)]
+
+
+def next_spec(published: NodeSpec | None, rendered: NodeSpec, *, force: bool = False) -> NodeSpec | None:
+    """Return `rendered` with the next generation, or None if nothing changed. SERVICE_FIELDS need no generation."""
+    if published is None:
+        return msgspec.structs.replace(rendered, generation=1)
+    same = msgspec.structs.replace(rendered, generation=published.generation)
+    if not force and with_addresses_of(published, same) == same:
+        return None if same == published else same
+    return msgspec.structs.replace(rendered, generation=published.generation + 1)

@@ -1,0 +1,105 @@
+"""Component version overrides: a host can run a newer etcd, kubelet or containerd, from another version's bundle.
+
+`overrides` maps a component to that Kubernetes version. An override applies only while it is newer than the component
+in the host's own bundle, so a cluster upgrade never downgrades a component, and a stale override needs no cleanup.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from kubefort.errors import Refused
+from kubefort.kubeadm.upgrades import sort_key
+from kubefort.model import runtimes
+from kubefort.model.cluster import Cluster
+from kubefort.model.spec import Artifact, minor_of
+from kubefort.model.versions import parse
+from kubefort_coordinator.core.artifacts.bundles import Bundles
+
+PARTS = {
+    "etcd": ("etcd", "etcdctl", "etcdutl"),
+    "kubelet": ("kubelet",),
+    "containerd": (*runtimes.BINARIES["containerd"], "runc"),
+}
+"""Component → the names of its artifacts."""
+
+
+def source(bundles: Bundles, version: str, overrides: Mapping[str, str], component: str) -> str:
+    """Return the version of the bundle that provides a component. Raises Refused if a bundle is missing."""
+    other = overrides.get(component)
+    if other is None:
+        return version
+    if component == "etcd":
+        return max(version, other, key=lambda each: etcd_sort_key(bundles.get(each).etcd_version))
+    if component == "containerd":
+        return max(version, other, key=lambda each: _runtime_sort_key(bundles.artifacts(each)))
+    return (
+        max(version, other, key=lambda each: sort_key(parse(each))) if minor_of(other) == minor_of(version) else version
+    )
+
+
+def _runtime_sort_key(found: tuple[Artifact, ...]) -> list[tuple[int, ...]]:
+    return [runtimes.numbers(runtimes.version_of(part, found)) for part in runtimes.BINARIES]
+
+
+def artifacts(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> tuple[Artifact, ...]:
+    """Return all artifacts for a host at `version`, with its overrides applied."""
+    found = bundles.artifacts(version)
+    for component, names in PARTS.items():
+        if (other := source(bundles, version, overrides, component)) != version:
+            replacements = (each for each in bundles.artifacts(other) if each.name in names)
+            found = (*(each for each in found if each.name not in names), *replacements)
+    return found
+
+
+def etcd_version(bundles: Bundles, version: str, overrides: Mapping[str, str]) -> str:
+    """Return the etcd version, such as "3.6.13", for a host at `version` with these overrides."""
+    return bundles.get(source(bundles, version, overrides, "etcd")).etcd_version
+
+
+def etcd_blocker(old: str, new: str) -> str:
+    """Return why a member cannot go from `old` to `new`, or "" if it can (etcd.io/docs/v3.6/upgrades)."""
+    steps = etcd_sort_key(new)[1] - etcd_sort_key(old)[1]
+    if steps < 0:
+        return f"etcd {new} cannot read the data of etcd {old}"
+    if steps == 1 and (3, 6) <= etcd_sort_key(old) < (3, 6, 11):  # etcd.io/docs/v3.7/upgrades
+        return f"etcd {new} requires all members to run 3.6.11 or later first, but found {old}"
+    return f"etcd {old} and {new} are {steps} minor versions apart (upgrade one at a time)" if steps > 1 else ""
+
+
+def etcd_revert_blocker(old: str, new: str) -> str:
+    """Return why a member that has started `new` must not be reverted to `old` automatically, or "" if it may."""
+    if minor_of(old) == minor_of(new):
+        return ""
+    return f"etcd {new} may have changed its data in a way that etcd {old} cannot read"
+
+
+def require_etcd_flags(cluster: Cluster, version: str) -> None:
+    """Raise Refused if etcd `version` would not start with the cluster's extra arguments.
+
+    The flags are not dropped like those of other components, because most of them continue under another name.
+    """
+    given = cluster.component("etcd").extra_args
+    flags = [f"--{name}" for name, value in given.items() if name.startswith("experimental-") and value is not None]
+    if flags and not cluster.external_etcd and etcd_sort_key(version) >= (3, 7):
+        raise Refused(
+            f"etcd {version} does not start with {', '.join(flags)}",
+            "in cluster.yaml, replace each with its etcd 3.6 flag or feature gate; on a running cluster, then run "
+            "`kfctl apply`",
+        )
+
+
+def etcd_warning(old: str, new: str) -> str:
+    """Return a warning about an etcd upgrade from `old` to `new`, or "" for a patch upgrade."""
+    if minor_of(old) == minor_of(new):
+        return ""
+    final = f"once all members run etcd {new}, you cannot roll back to {old}"
+    if (3, 5) <= etcd_sort_key(old) < (3, 5, 26):  # etcd#19557, etcd#20967
+        return f"{final}; if members were ever added or removed, upgrade to 3.5.26 or later first, or 3.6 may not start"
+    return final
+
+
+def etcd_sort_key(version: str) -> tuple[int, ...]:
+    """Return a sort key for an etcd version."""
+    return tuple(map(int, re.findall(r"\d+", version)))

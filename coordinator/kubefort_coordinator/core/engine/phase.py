@@ -1,0 +1,154 @@
+"""Phases, the steps of an operation. Each has a title and a `run` method that returns instead of looping."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util.fan_out import fan_out
+
+MIN_STEP_REST_S, MAX_STEP_REST_S = 0.001, 0.01
+"""A step of a batch waits as long as the previous one took, within these limits, so that other calls are served."""
+AT_ONCE = 32
+"""How many hosts of a batch may have a request open to the API server. The hosts themselves all work at once."""
+
+
+@dataclass(frozen=True)
+class Done:
+    """The phase has finished. `warnings` holds lines to show to the operator, or is empty."""
+
+    warnings: str = ""
+
+
+@dataclass(frozen=True)
+class Wait:
+    """Run the phase again after the next change or `retry_after` seconds. `what` completes "waiting for ..."."""
+
+    what: str
+    retry_after: float = 5.0
+
+
+@dataclass(frozen=True)
+class Pause:
+    """Pause the operation until an operator resumes it, which runs the phase again.
+
+    `why` is the reason, and `hint` says which command to run.
+    """
+
+    why: str
+    hint: str = ""
+
+
+class Withdrawn(KubefortError):
+    """Fails the operation and withdraws it (see OperationType.withdraw), so that it does not block another."""
+
+
+Outcome = Done | Wait | Pause
+DONE = Done()
+
+
+@dataclass(frozen=True)
+class Phase(ABC):
+    """One step of an operation.
+
+    `run` must be idempotent: it may be called any number of times, including after a crash halfway through. It raises
+    KubefortError to fail the operation, or Unavailable to be retried.
+
+    Attributes:
+        host: The host that the phase acts on; "" if it acts on several.
+        name: The stable identifier of the phase in the journal and in JSON output.
+        deadline: Seconds that the phase may take, counted again from zero after a resume.
+        timeout_hint: What to run if the deadline passes; by default, the command that resumes the operation.
+        exclusive: Whether `run` must not overlap with that of another exclusive phase.
+        guards: Whether it only checks that the next phases may start. A pause stops it, so that a resume checks again.
+    """
+
+    host: str = ""
+    name: ClassVar[str]
+    deadline: ClassVar[float] = 900.0
+    timeout_hint: ClassVar[str] = ""
+    exclusive: ClassVar[bool] = False
+    guards: ClassVar[bool] = False
+
+    @property
+    @abstractmethod
+    def title(self) -> str:
+        """Return the line that describes the phase in progress output, in the imperative."""
+
+    @property
+    def batch(self) -> tuple[str, ...]:
+        """Return the hosts that the phase changes together as one batch of a rollout, for the timeline."""
+        return ()
+
+    @abstractmethod
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        """Make as much progress as is possible without waiting."""
+
+    def operation_id(self, coordinator: Coordinator) -> str:
+        """Return the ID of the operation that is running this phase, for a hint."""
+        running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
+        own = (self.title, "running")
+        return next((each.id for each in running if any((p.title, p.status) == own for p in each.phases)), "ID")
+
+
+@dataclass(frozen=True)
+class BatchPhase(Phase):
+    """A phase for one batch of a rollout. Pass either `hosts` or a single `host`; the other follows from it."""
+
+    hosts: tuple[str, ...] = field(default=(), kw_only=True)
+
+    def __post_init__(self) -> None:
+        if len(self.hosts) == 1:
+            object.__setattr__(self, "host", self.hosts[0])
+        elif self.host:
+            object.__setattr__(self, "hosts", (self.host,))
+
+    @property
+    def batch(self) -> tuple[str, ...]:
+        return self.hosts
+
+
+def wait_for_all(waits: list[str], retry_after: float = 5.0) -> Outcome:
+    """Return DONE if all "waiting for" texts are empty; otherwise a Wait with the first and a count of the rest."""
+    pending = [wait for wait in waits if wait]
+    if not pending:
+        return DONE
+    more = f" (and {len(pending) - 1} more)" if len(pending) > 1 else ""
+    return Wait(pending[0] + more, retry_after)
+
+
+async def wait_concurrently(
+    hosts: Iterable[str], step: Callable[[str], Awaitable[str]], finished: set[str], retry_after: float = 0.5
+) -> Outcome:
+    """Run one step for each host of a batch, AT_ONCE at a time. A host that raises Unavailable does not block others.
+
+    `finished` collects the hosts whose step returned "", which later calls skip. It is emptied when all have finished.
+    """
+    names = [name for name in hosts if name not in finished]
+    turn, clock = asyncio.Lock(), asyncio.get_running_loop().time
+    began = clock()
+
+    async def step_in_turn(name: str) -> str:
+        # A step's commits block the event loop, and an operator's call needs dozens of its passes.
+        nonlocal began
+        async with turn:
+            blocked = clock() - began
+            await asyncio.sleep(min(blocked, MAX_STEP_REST_S) if blocked > MIN_STEP_REST_S else 0)
+            began = clock()
+        return await step(name)
+
+    answers = await fan_out(names, step_in_turn, timeout=None, at_once=AT_ONCE)
+    waits = answers.results
+    for name, error in answers.failures.items():
+        if not isinstance(error, Unavailable):
+            raise error
+        waits[name] = error.message
+    finished.update(name for name in names if not waits[name])
+    if not any(waits.values()):
+        finished.clear()
+    return wait_for_all([waits[name] for name in names], retry_after)

@@ -1,0 +1,129 @@
+"""Requests that need several operations: plan them, then journal them as one queue (see engine.queue)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.model.document import Document, encode
+from kubefort.model.operation import OperationState, PhaseState, Plan
+from kubefort.model.text import printable_lines
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.util import off_loop
+
+
+@dataclass(frozen=True)
+class Steps:
+    """A planner's result: `operations` as (kind, arguments), in order. See Plan for the other fields.
+
+    Only the first kind is checked against the concurrency table. A later one waits for a conflicting operation.
+    """
+
+    operations: tuple[tuple[str, Document], ...]
+    differences: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Planner:
+    """A kind of request that needs several operations.
+
+    Attributes:
+        plan: Returns the steps and changes nothing. Raises if it can tell that a later step would be refused.
+        identity: Returns the bytes by which a repeated request is recognized.
+        precheck: Reads from the cluster what `plan` needs to know.
+        live_warnings: Returns more warnings, which require querying the cluster.
+        predictable: Whether a dry run can list the phases of later operations before the earlier ones have run.
+    """
+
+    name: str
+    arguments: type[Any]
+    plan: Callable[[Any, Coordinator], Steps]
+    identity: Callable[[Any], bytes] = encode
+    predictable: bool = False
+    precheck: Callable[[Coordinator], Awaitable[None]] | None = None
+    live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] | None = None
+
+
+async def preview(planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator) -> Plan:
+    """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
+    steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
+    states: list[OperationState] = []
+    differences = steps.differences
+    for name, step in steps.operations:
+        kind = runner.kind(name)
+        if states:
+            state = OperationState("", name, kind.title(step), "queued", ())
+            if planner.predictable:
+                resolved = kind.resolve(step, coordinator)
+                listed = (
+                    PhaseState(each.name, each.title, host=each.host) for each in kind.phases(resolved, coordinator)
+                )
+                warnings = (*kind.warnings(resolved, coordinator), *await kind.live_warnings(step, coordinator))
+                state = msgspec.structs.replace(state, phases=(*listed,), warnings=warnings)
+            states.append(state)
+        else:
+            first = await off_loop.run(partial(runner.begin, name, step, dry_run=True))
+            warnings = (*first.warnings, *await kind.live_warnings(step, coordinator))
+            states.append(msgspec.structs.replace(first, warnings=warnings))
+        differences += await kind.details(step, coordinator)
+    return Plan(tuple(states), differences, steps.warnings)
+
+
+def start(
+    planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator, requested_by: str = ""
+) -> Plan:
+    """Journal all operations of the plan in one transaction. Raises Refused or InvalidInput before changing anything.
+
+    If the same request is running, return its unfinished operations. If it has stopped, plan again, because the cluster
+    may have changed: the runner resumes the first operation if it is the same, and the rest of the queue is replaced.
+    """
+    records = coordinator.records
+    request = f"{planner.name}:{hashlib.sha256(planner.identity(arguments)).hexdigest()}"
+    earlier = [each for each in records.operations() if each.request.partition(":")[0] == planner.name]
+    if running := next((each for each in earlier if each.state.status == "running"), None):
+        id = running.state.id
+        if running.request != request:
+            raise Refused(
+                f"another operation is running for a different request: {running.state.title} ({id})",
+                f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
+            )
+        return Plan(_states(runner, coordinator, id))
+    steps = planner.plan(arguments, coordinator)
+    replanned = [(name, journal.stored(step)) for name, step in steps.operations]
+    with coordinator.publisher.transaction():
+        for record in earlier:
+            if record.deferred and records.operation(record.state.id) is not None:
+                queue.drop_after(coordinator, record.state.after, replanned)
+        first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
+    return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings)
+
+
+def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coordinator: Coordinator) -> str:
+    """Begin the first operation, queue the others behind it, and return the ID of the first."""
+    records = coordinator.records
+    (name, step), *later = steps.operations
+    first = runner.begin(name, step, requested_by=requested_by).id
+    last = msgspec.structs.replace(records.require_operation(first), request=request)
+    records.put_operation(last)
+    for name, step in later:
+        id, title = journal.new_id(records, name), printable_lines(runner.kind(name).title(step))
+        journal.update(records, last, next=id)
+        state = OperationState(
+            id, name, title, "queued", (), created=coordinator.clock(), requested_by=requested_by, after=last.state.id
+        )
+        last = OperationRecord(state, journal.stored(step), deferred=True, request=request)
+        records.put_operation(last)
+    return first
+
+
+def _states(runner: Runner, coordinator: Coordinator, first: str) -> tuple[OperationState, ...]:
+    return tuple(runner.state(each.state.id) for each in queue.starting_at(coordinator.records, first))

@@ -1,0 +1,409 @@
+"""The runner, which starts, journals, resumes and aborts operations and executes their phases in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
+from typing import Literal
+
+import msgspec
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
+from kubefort.model.document import Document
+from kubefort.model.operation import OperationState
+from kubefort.model.text import printable_lines
+from kubefort.system import log
+from kubefort.system.retry import within
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine.concurrency import Policy
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
+from kubefort_coordinator.core.engine.progress import Progress
+from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.util import memory, off_loop
+
+LOG = log.get("operations")
+
+_RESUMABLE = ("failed", "aborted", "paused")
+REST_FACTOR, MAX_REST_S = 4, 2.0
+"""A waiting phase rests this multiple of the processor time that its last run took. Every status of every host is a
+change, so a phase that looks at all hosts would otherwise look at each of them once for every other host."""
+
+
+class Runner:
+    """Runs operations in the order in which they were started or resumed, concurrently if the policy allows it.
+
+    A queued operation reports which one it waits for. The start and end of each phase are journalled; what a phase
+    waits for is kept only in memory. For operations that were requested together, see engine.queue.
+    """
+
+    def __init__(self, coordinator: Coordinator, kinds: Mapping[str, OperationType], policy: Policy) -> None:
+        self._coordinator = coordinator
+        self._records = coordinator.records
+        self._kinds = kinds
+        self._policy = policy
+        self._progress = Progress()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._trimmer = memory.Trimmer()
+        self._exclusive_lock = asyncio.Lock()
+
+    # Operator requests
+
+    def kind(self, name: str) -> OperationType:
+        """Return the kind of operation with this name. Raises InvalidInput if there is none."""
+        if name not in self._kinds:
+            raise InvalidInput(f"unknown kind of operation {name!r}", f"choose from {', '.join(sorted(self._kinds))}")
+        return self._kinds[name]
+
+    def begin(
+        self,
+        kind_name: str,
+        arguments: Document,
+        *,
+        dry_run: bool = False,
+        replace_failed: bool = False,
+        requested_by: str = "",
+    ) -> OperationState:
+        """Journal a new operation, which runs as soon as no other one blocks it. With `dry_run`, change nothing.
+
+        If an identical operation exists and has not succeeded, resume it. With `replace_failed`, abort it and start a
+        new one instead. Raises Refused if the operation cannot start.
+        """
+        kind = self.kind(kind_name)
+        arguments = kind.resolve(arguments, self._coordinator)
+        same = journal.find_same(self._records, kind_name, arguments)
+        if same is not None and replace_failed:
+            self.abort(same.state.id)
+        elif same is not None and not dry_run:
+            if same.state.status == "running":
+                return self.state(same.state.id)
+            resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
+            if resumable and not journal.outdated(self._records, same):
+                with self._records.transaction():
+                    for running in filter(partial(kind.preempts, arguments), self._running()):
+                        self.abort(running.state.id)
+                    queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
+                    return self.resume(same.state.id)
+        kind.check(arguments, self._coordinator)
+        if kind.satisfied(arguments, self._coordinator):
+            return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
+        interrupted = self._check_conflicts(kind_name, kind.hosts(arguments), partial(kind.preempts, arguments))
+        state = OperationState(
+            id=journal.new_id(self._records, kind_name),
+            kind=kind_name,
+            title=printable_lines(kind.title(arguments)),
+            status="running",
+            phases=(),
+            created=self._coordinator.clock(),
+            warnings=kind.warnings(arguments, self._coordinator),
+            requested_by=requested_by,
+        )
+        if dry_run:
+            return msgspec.structs.replace(state, phases=journal.of_phases(kind.phases(arguments, self._coordinator)))
+        for id in interrupted:
+            self.abort(id)
+        with self._coordinator.publisher.transaction():
+            self._start(kind, arguments, state)
+            queue.drop_outdated(self._coordinator)
+            journal.prune(self._records)
+        return self.state(state.id)
+
+    def resume(self, id: str, ignored_checks: tuple[str, ...] = ()) -> OperationState:
+        """Resume a failed, aborted or paused operation. If given, `ignored_checks` replaces the hosts' ignored checks.
+
+        If it waits for an earlier operation of its queue, resume that one and return its state.
+        Raises Refused if it has nothing left to do, or if a running operation conflicts with it.
+        """
+        record = self._records.require_operation(id)
+        if record.state.status == "running":
+            return self.state(id)
+        if why := journal.outdated(self._records, record):
+            raise Refused(f"cannot resume {id}: {why}", "run `kfctl operation list` to see all operations")
+        if queue.is_blocked(self._records, record):
+            with self._records.transaction():
+                journal.update(self._records, record, status="queued", hint="", ended=0.0)
+                return self.resume(record.state.after, ignored_checks)
+        # The virtual IP and the load balancer backends may have changed since the operation stopped, so repeat all
+        # phases of the host at which it stopped.
+        stopped = next((phase.host for phase in record.state.phases if phase.status != "done"), "")
+        rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
+        phases = tuple(
+            phase
+            if phase.status == "done" and phase.host != (stopped or None) and phase.name not in rechecks
+            else msgspec.structs.replace(phase, status="pending", ended=0.0)
+            for phase in record.state.phases
+        )
+        for other in self._check_conflicts(record.state.kind, record.hosts):
+            self.abort(other)
+        with self._coordinator.publisher.transaction():
+            # Reinsert the record so that it sorts last, after the operations that are already running.
+            self._records.delete_operation(id)
+            record = msgspec.structs.replace(record, pausing=False)
+            journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
+            for host in record.hosts if ignored_checks else ():
+                if self._records.host(host) is not None:
+                    self._coordinator.publisher.update_host(host, ignored_checks=ignored_checks)
+            # A new generation makes the agents reconcile and run their checks again.
+            self._coordinator.publisher.publish(force=record.hosts)
+        return self.state(id)
+
+    def abort(self, id: str) -> OperationState:
+        """Abort an operation between two steps. Its changes are not rolled back, and it can be resumed."""
+        record = self._records.require_operation(id)
+        if record.state.status in ("running", "queued"):
+            self._end(record, status="aborted", hint=journal.resume_hint(id))
+            if id in self._tasks:
+                self._tasks[id].cancel()
+        elif record.state.status in ("paused", "failed"):
+            # The failure is no longer reported. A host can resume its failed join, but not an aborted one.
+            journal.update(self._records, record, status="aborted", hint=journal.resume_hint(id))
+        return self.state(id)
+
+    def pause(self, id: str) -> OperationState:
+        """Pause an operation after its current phase has finished. It can be resumed."""
+        record = self._records.require_operation(id)
+        if record.state.status not in ("running", "queued"):
+            raise Refused(
+                f"cannot pause {id}: it is not running (status: {record.state.status})",
+                "run `kfctl operation list` to see all operations",
+            )
+        if not any(phase.status == "running" for phase in record.state.phases):
+            self._end(record, status="paused", hint=journal.resume_hint(id))
+            if id in self._tasks:  # it has not reached a phase yet
+                self._tasks[id].cancel()
+        elif not record.pausing:
+            self._records.put_operation(msgspec.structs.replace(record, pausing=True))
+        return self.state(id)
+
+    def state(self, id: str) -> OperationState:
+        """Return the journalled state of an operation, including what it is waiting for."""
+        return self._with_waiting(self._records.require_operation(id).state)
+
+    def states(self) -> list[OperationState]:
+        """Return the states of all operations, including what has become of those that stopped."""
+        records = self._records.operations()
+        return [
+            msgspec.structs.replace(
+                record.state,
+                superseded_by=journal.superseded_by(record, records),
+                resumable=not journal.outdated(self._records, record),
+            )
+            if record.state.status in _RESUMABLE
+            else self._with_waiting(record.state)
+            for record in records
+        ]
+
+    async def watch(self, id: str) -> AsyncIterator[OperationState]:
+        """Yield the state of an operation whenever it changes, until the operation ends.
+
+        For a queued operation, these are the states of the operation that it waits for.
+        """
+        id = queue.blocker(self._records, id)
+        last: OperationState | None = None
+        while True:
+            seen = self._coordinator.changed.count
+            state = self.state(id)
+            if state is not last and state != last:
+                yield state
+            last = state
+            if state.status != "running":
+                return
+            await self._coordinator.changed.wait(seen)
+
+    # The main loop
+
+    async def run(self) -> None:
+        """Execute operations until cancelled. Those interrupted by a crash are the oldest, so they run first."""
+        changed = self._coordinator.changed
+        try:
+            while True:
+                seen = changed.count
+                self._collect()
+                for record in self._running():
+                    if record.state.id not in self._tasks and self._ahead(record) is None:
+                        task = asyncio.create_task(self._execute(record.state.id), name=record.state.id)
+                        task.add_done_callback(lambda _: changed.notify())
+                        self._tasks[record.state.id] = task
+                await changed.wait(seen)
+        finally:
+            for task in self._tasks.values():
+                task.cancel()
+            if self._tasks:
+                await asyncio.wait(self._tasks.values())
+
+    def _collect(self) -> None:
+        """Drop finished tasks. Re-raises the exception of a task that could not even journal its failure."""
+        for id, task in list(self._tasks.items()):
+            if task.done():
+                del self._tasks[id]
+                self._progress.forget(id)
+                with contextlib.suppress(asyncio.CancelledError):
+                    task.result()
+                self._trimmer.request()
+
+    def _ahead(self, record: OperationRecord) -> OperationState | None:
+        """Return the operation that must finish before this one can start, if any."""
+        for other in self._running():
+            if other.state.id == record.state.id:
+                return None
+            if (kind := self._kinds.get(record.state.kind)) and kind.skips_queue(record, other):
+                continue
+            same_host = bool(set(other.hosts) & set(record.hosts))
+            if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "concurrent":
+                return other.state
+        return None
+
+    def _check_conflicts(
+        self, kind_name: str, hosts: tuple[str, ...], preempts: Callable[[OperationRecord], bool] = lambda _: False
+    ) -> list[str]:
+        """Return the IDs of the running operations that a new one preempts. Raises Refused if one forbids it."""
+        interrupted = []
+        for running in self._running():
+            same_host = bool(set(running.hosts) & set(hosts))
+            what = (
+                "interrupt" if preempts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
+            )
+            kind = self._kinds.get(running.state.kind)
+            if what == "refuse" and not (kind and kind.preemptible(running, self._coordinator)):
+                raise Refused(
+                    f"another operation is running: {running.state.title} ({running.state.id})",
+                    f"wait for it to finish, or run `kfctl operation abort {running.state.id}`",
+                )
+            if what in ("interrupt", "refuse"):
+                interrupted.append(running.state.id)
+        return interrupted
+
+    def _start(self, kind: OperationType, arguments: Document, state: OperationState, request: str = "") -> None:
+        """Record what the operation changes when it begins, and journal it with its phases."""
+        with self._coordinator.publisher.transaction():
+            kind.begin(arguments, self._coordinator)
+            state = msgspec.structs.replace(state, phases=journal.of_phases(kind.phases(arguments, self._coordinator)))
+            record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
+            self._records.put_operation(record)
+
+    def _start_deferred(self, kind: OperationType, record: OperationRecord) -> None:
+        arguments = kind.resolve(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+        kind.check(arguments, self._coordinator)
+        state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))
+        self._start(kind, arguments, state, record.request)
+
+    async def _execute(self, id: str) -> None:
+        record = self._records.require_operation(id)
+        try:
+            kind = self.kind(record.state.kind)
+            if record.deferred or record.withdrawn:
+                await queue.wait_for_agents(self._coordinator)
+                await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
+                record = self._records.require_operation(id)
+            phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+            if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
+                # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
+                journal.update(self._records, record, phases=journal.of_phases(phases))
+            for index, phase in enumerate(phases):
+                if self._records.require_operation(id).pausing:
+                    self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
+                    return
+                if self._records.require_operation(id).state.phases[index].status != "done":
+                    self._progress.position[id] = index
+                    journal.update_phase(self._records, id, index, status="running", started=self._coordinator.clock())
+                    LOG.info(phase.title, operation=id, phase=phase.name)
+                    done = await self._until_done(id, phase)
+                    if done is None:
+                        journal.update_phase(self._records, id, index, status="pending")
+                        self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
+                        return
+                    if isinstance(done, Pause):
+                        self._stop(id, KubefortError(done.why, done.hint), "paused")
+                        return
+                    now = self._coordinator.clock()
+                    journal.update_phase(self._records, id, index, status="done", ended=now, warnings=done.warnings)
+        except Withdrawn as error:
+            with self._coordinator.publisher.transaction():
+                kind.withdraw(self._coordinator)
+                self._records.put_operation(
+                    msgspec.structs.replace(self._records.require_operation(id), withdrawn=True)
+                )
+                self._stop(id, error, "failed")
+            return
+        except KubefortError as error:
+            self._stop(id, error, "failed")
+            return
+        except Exception as error:
+            LOG.exception("unexpected exception in a phase", operation=id)
+            hint = "run `journalctl -u kubefort-coordinator` to see the traceback"
+            self._stop(id, KubefortError(describe_bug(error), hint), "failed")
+            return
+        self._end(self._records.require_operation(id), status="succeeded")
+
+    async def _until_done(self, id: str, phase: Phase) -> Done | Pause | None:
+        """Run the phase until it ends. Return None if a pause has stopped it (see Phase.guards)."""
+        changed = self._coordinator.changed
+        before, hosts = self._coordinator.monotonic(), self._records.require_operation(id).hosts
+        end = before + phase.deadline
+        while True:
+            seen, used = changed.count, time.thread_time()
+            outcome = await self._once(phase, end)
+            if phase.guards and self._records.require_operation(id).pausing:
+                return None
+            if not isinstance(outcome, Wait):
+                self._progress.waiting.pop(id, None)
+                return outcome
+            now, queued = self._coordinator.monotonic(), self._coordinator.downloads.delays(hosts)
+            end, before = end + (now - before if queued else 0), now
+            if self._progress.wait(id, outcome.what, queued=queued):
+                changed.notify()
+                seen += 1
+            if (remaining := end - now) <= 0:
+                message = f"{phase.title}: timed out after {phase.deadline:.0f} s waiting for {outcome.what}"
+                raise KubefortError(message, phase.timeout_hint)
+            rest = min(MAX_REST_S, REST_FACTOR * (time.thread_time() - used))
+            await asyncio.sleep(rest)
+            await changed.wait(seen, max(0.0, min(remaining, outcome.retry_after) - rest))
+
+    async def _once(self, phase: Phase, end: float) -> Outcome:
+        try:
+            async with self._exclusive_lock if phase.exclusive else contextlib.nullcontext():
+                await self._records.store.durable()  # the journal comes first
+                return await within(max(1.0, end - self._coordinator.monotonic()), phase.run(self._coordinator))
+        except Unavailable as error:
+            return Wait(error.message, 0.5)
+        except TimeoutError:
+            return Wait("a response", 0.5)
+
+    # The journal
+
+    def _running(self) -> list[OperationRecord]:
+        return [record for record in self._records.operations() if record.state.status == "running"]
+
+    def _end(self, record: OperationRecord, **changes: object) -> None:
+        kind = self._kinds.get(record.state.kind)
+        with self._records.transaction():
+            journal.update(self._records, record, ended=self._coordinator.clock(), **changes)
+            if kind is not None and not record.deferred:
+                kind.ended(self._coordinator)
+            if changes["status"] == "succeeded":
+                queue.advance(self._coordinator, record)
+
+    def _stop(self, id: str, error: KubefortError, status: Literal["failed", "paused"]) -> None:
+        record = self._records.require_operation(id)
+        now = self._coordinator.clock()
+        phases = tuple(
+            msgspec.structs.replace(phase, status="failed", ended=now) if phase.status == "running" else phase
+            for phase in record.state.phases
+        )
+        hint = printable_lines(error.hint) or journal.resume_hint(id)
+        self._end(record, status=status, phases=phases, error=printable_lines(error.message), hint=hint)
+        self._coordinator.events.record(
+            "", f"Operation{status.capitalize()}", f"{record.state.title}: {error.message}", warning=True
+        )
+
+    def _with_waiting(self, state: OperationState) -> OperationState:
+        if state.status != "running":
+            return state
+        waiting = self._progress.waiting.get(state.id, "")
+        if not waiting and (ahead := self._ahead(self._records.require_operation(state.id))):
+            waiting = f"operation {ahead.id} ({ahead.title}) to finish"
+        return self._progress.with_waiting(state, waiting)

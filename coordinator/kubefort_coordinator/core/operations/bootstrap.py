@@ -1,0 +1,177 @@
+"""The bootstrap operation: create a cluster from enrolled hosts."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
+from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
+from kubefort.model.operation import BootstrapArguments
+from kubefort.model.removed_flags import unknown
+from kubefort.model.spec import VipKey
+from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
+from kubefort_coordinator.core.checks import replication
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.desired.version_overrides import require_etcd_flags
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
+from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts, WaitForHosts
+from kubefort_coordinator.core.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
+from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.core.pki import external_ca
+from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.features.addons import charts
+from kubefort_coordinator.features.addons.phases import install_phases
+from kubefort_coordinator.features.health.phases import WaitForPods, final_check
+from kubefort_coordinator.features.replication import store
+from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
+
+NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause")
+
+
+def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
+    """Return all expected hosts, starting with the first control-plane host."""
+    first = next((each for each in arguments.hosts if each.name == arguments.first), None)
+    others = tuple(each for each in arguments.hosts if each.name != arguments.first)
+    return (first or HostEntry(arguments.first, CONTROL_PLANE), *others)
+
+
+def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
+    expected = entries(arguments)
+    all_hosts = tuple(each.name for each in expected)
+    first = arguments.first
+    others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
+    workers = tuple(each.name for each in expected if each.role == WORKER)
+    addons = install_phases(arguments.cluster.all_addons)
+    checks = (final_check(arguments.cluster, all_hosts), WaitForPods(hosts=all_hosts))
+    # The cluster is complete before its add-ons are, so that `kfctl apply` can fix one that fails.
+    last = (
+        (CompleteBootstrap(), *addons, RegisterNodes(hosts=all_hosts), *checks)
+        if addons
+        else (*checks, CompleteBootstrap())
+    )
+    return (
+        WaitForHosts(hosts=all_hosts),
+        Preflight(hosts=all_hosts),
+        PrepareHosts(hosts=all_hosts, needed=(first,)),
+        StartFirstControlPlane(first, others=others),
+        *((PrepareHosts(hosts=(*others, *workers)),) if others or workers else ()),
+        WaitForApiServer(first),
+        *(StartControlPlane(host) for host in others),
+        ApplyObjects(),
+        StartNodes(hosts=(first, *workers)),
+        ApplyCoreComponents(),
+        *((StartNodes(hosts=others, early=True),) if others else ()),
+        RegisterNodes(hosts=all_hosts, before_addons=bool(addons)),
+        *((ApplyObjects(),) if others else ()),
+        *last,
+        *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
+    )
+
+
+def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the hosts already run a cluster. See `check_settings` for further errors."""
+    used = [each.name for each in coordinator.records.hosts() if reaches(each, "etcd")]
+    if used:
+        raise Refused(
+            f"a cluster already exists on {', '.join(used)}",
+            "run `kfctl operation resume` to continue, or `kfctl reset` on each host to delete it",
+        )
+    check_settings(arguments, coordinator, new=True)
+
+
+def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, new: bool) -> None:
+    """Raise InvalidInput or Refused if the settings are invalid or the bundle lacks an artifact that they need."""
+    if entries(arguments)[0].role != CONTROL_PLANE:
+        raise Refused(
+            f"{arguments.first} is the first host and must be a control-plane host", "change its role in cluster.yaml"
+        )
+    problems = [each for each in validate(arguments.cluster, entries(arguments), new=new) if each.severity == "error"]
+    if problems:
+        raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
+    require_no_host_address(coordinator, arguments.cluster.service_load_balancer)
+    if arguments.cluster.store == "etcd":
+        store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
+    for given in arguments.cluster.certificate_authorities.values():
+        external_ca.read(given)
+    version = arguments.cluster.kubernetes_version
+    if unsupported := unknown(arguments.cluster, version):
+        raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
+    coordinator.bundles.require_signed(version, arguments.cluster.trusted_keys)  # before any of its binaries runs
+    for addon in arguments.cluster.addons:
+        charts.require_installable(coordinator, arguments.cluster, addon)
+    require_known_flags(arguments.cluster, coordinator.bundles)
+    require_etcd_flags(arguments.cluster, coordinator.bundles.get(version).etcd_version)
+    artifacts = coordinator.bundles.artifacts(version)
+    found = {each.name for each in artifacts if each.kind == "image" or each.name not in components_of(CONTROL_PLANE)}
+    missing = [name for name in NEEDED if name not in found]
+    if missing:
+        raise Refused(f"bundle {version} is missing {', '.join(missing)}", "recreate it with `kfctl bundle create`")
+    require_image(arguments.cluster, artifacts)
+    modes = {name: {arguments.cluster.component(name).run_mode} for name in components_of(CONTROL_PLANE)}
+    for name, mode in (each for entry in arguments.hosts for each in entry.run_modes.items()):
+        modes[name].add(mode)
+    coordinator.bundles.require_binaries(version, [name for name, some in modes.items() if "systemd" in some])
+
+
+def warnings(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    known = {arguments.first: coordinator.records.settings().address}
+    planes = (each for each in entries(arguments) if each.role == CONTROL_PLANE)
+    by_address = {each.address or known.get(each.name, each.name): each.name for each in planes}
+    return (*replication.warnings(arguments.cluster, by_address),)
+
+
+def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    stored_files.require(coordinator, arguments.cluster)
+    stored_files.require_of_bmcs(coordinator, (each.bmc for each in arguments.hosts))
+    given = {name: external_ca.read(each) for name, each in arguments.cluster.certificate_authorities.items()}
+    coordinator.pki.ensure_cluster_keys(arguments.cluster.key_algorithm, given)
+    keys = (VipKey(1, coordinator.pki.ensure_vip_key(1)),) if arguments.cluster.vip else ()
+    coordinator.records.put_cluster(
+        ClusterRecord(
+            cluster=arguments.cluster,
+            first=arguments.first,
+            expected=entries(arguments),
+            ignored_checks=arguments.ignored_checks,
+            vip_keys=keys,
+            vip_rotated=coordinator.clock(),
+        )
+    )
+    if arguments.cluster.external_cas:
+        for client in (coordinator.kubernetes, coordinator.etcd):
+            with contextlib.suppress(Unavailable):  # creates the coordinator's own CSRs along with the first ones
+                client()
+    for host in coordinator.records.hosts():
+        entry = next((each for each in entries(arguments) if each.name == host.name), None)
+        if entry is not None:
+            kubelet = host.kubelet if host.adopted else entry.own_kubelet
+            coordinator.records.put_host(
+                msgspec.structs.replace(
+                    host,
+                    role=entry.role,
+                    labels=entry.labels,
+                    taints=entry.taints,
+                    run_modes=entry.run_modes,
+                    kubelet=kubelet,
+                    bmc=entry.bmc,
+                )
+            )
+
+
+OPERATION_TYPE = OperationType(
+    name="bootstrap",
+    arguments=BootstrapArguments,
+    title=lambda arguments: f"Bootstrap {arguments.cluster.name} ({arguments.cluster.kubernetes_version})",
+    hosts=lambda arguments: tuple(each.name for each in entries(arguments)),
+    phases=phases,
+    check=check,
+    begin=begin,
+    warnings=warnings,
+)

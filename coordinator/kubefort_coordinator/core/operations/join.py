@@ -1,0 +1,73 @@
+"""The join operation: add a host to a running cluster."""
+
+from __future__ import annotations
+
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import JoinArguments
+from kubefort_coordinator.core.checks import replication
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.phases.control_plane import JoinEtcd, StartControlPlane
+from kubefort_coordinator.core.phases.hosts import PrepareHosts
+from kubefort_coordinator.core.phases.nodes import RegisterNode, RegisterNodes, StartNodes
+from kubefort_coordinator.core.phases.objects import ApplyObjects
+from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.features.health.phases import WaitForPods, final_check
+from kubefort_coordinator.features.restore.learn_phases import KeepRunningNode
+
+YIELDS_AFTER_S = 300.0
+"""Seconds from its first start for which a worker's join can keep an upgrade or a rollout from starting."""
+
+
+def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    host, record = arguments.host, coordinator.records.cluster()
+    if coordinator.records.require_host(host).role == CONTROL_PLANE:
+        member = () if coordinator.records.require_cluster().cluster.external_etcd else (JoinEtcd(host),)
+        start: tuple[Phase, ...] = (RegisterNode(host), *member, StartControlPlane(host))
+        finish: tuple[Phase, ...] = (ApplyObjects(),)
+    else:
+        start, finish = (), ()
+    return (
+        KeepRunningNode(hosts=(host,)),
+        PrepareHosts(hosts=(host,)),
+        *start,
+        StartNodes(hosts=(host,)),
+        RegisterNodes(hosts=(host,)),
+        *finish,
+        final_check(record.cluster if record else None, (host,), joining=True),
+        WaitForPods(hosts=(host,), joining=True),
+    )
+
+
+def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the host is unknown, or no cluster exists or is being bootstrapped."""
+    coordinator.records.require_host(arguments.host)
+    running = [each.state.kind for each in coordinator.records.operations() if each.state.status == "running"]
+    if "bootstrap" not in running:
+        coordinator.records.require_bootstrapped_cluster()
+
+
+def warnings(arguments: JoinArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    record, planes = coordinator.records.cluster(), coordinator.hosts.control_planes("enrolled")
+    if record is None or arguments.host not in [each.name for each in planes]:
+        return ()
+    return (*replication.warnings(record.cluster, {each.address: each.name for each in planes}),)
+
+
+def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
+    """Return whether a worker has had its time. It decides itself how long its join takes, and when that resumes."""
+    age_s = abs(coordinator.clock() - running.state.created)  # the clock may have been set back
+    return coordinator.hosts.is_worker_join(running) and age_s > YIELDS_AFTER_S
+
+
+OPERATION_TYPE = OperationType(
+    name="join",
+    arguments=JoinArguments,
+    title=lambda arguments: f"Join {arguments.host}",
+    hosts=lambda arguments: (arguments.host,),
+    phases=phases,
+    check=check,
+    warnings=warnings,
+    preemptible=preemptible,
+)

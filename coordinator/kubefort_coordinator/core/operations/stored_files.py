@@ -1,0 +1,51 @@
+"""The files for `files`, `registries`, `proxy`, `addons` and BMCs of cluster.yaml. See kubefort.model.host_files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kubefort.errors import InvalidInput
+from kubefort.model import document, host_files
+from kubefort.model.cluster import Cluster
+from kubefort.model.power import Bmc
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import Records
+
+
+def require(coordinator: Coordinator, cluster: Cluster) -> None:
+    """Raise InvalidInput unless the coordinator has every file that the settings name."""
+    files = (*host_files.sources(cluster), *(source for each in cluster.all_addons for source in each.files))
+    _require(coordinator, (*files, *host_files.references(document.encode(cluster).decode())))
+
+
+def require_of_bmcs(coordinator: Coordinator, bmcs: Iterable[Bmc | None]) -> None:
+    """Raise InvalidInput unless the coordinator has the passwords and CAs of these BMCs."""
+    _require(coordinator, host_files.bmc_sources(bmcs))
+
+
+def _require(coordinator: Coordinator, sources: Iterable[str]) -> None:
+    stored = coordinator.pki.stored_files()
+    for source in sources:
+        if not host_files.is_stored(source) or host_files.secret_name(source) not in stored:
+            raise InvalidInput(
+                f"the coordinator does not have the file or secret {source}",
+                "write the file's path or the value in cluster.yaml, and re-run the command",
+            )
+
+
+def prune(coordinator: Coordinator) -> None:
+    """Delete the stored files that nothing uses any more, such as a replaced password."""
+    coordinator.pki.prune_files(in_use(coordinator.records))
+
+
+def in_use(records: Records) -> set[str]:
+    """Return the secret names of the files that the cluster, a host, or an operation that may still run refers to."""
+    unfinished = (each for each in records.operations() if each.state.status not in ("succeeded", "aborted"))
+    charts = [each.chart for each in records.addons()]
+    texts = (
+        records.cluster(),
+        charts,
+        [(host.fields, host.attempt, host.bmc) for host in records.hosts()],
+        [each.arguments for each in unfinished],
+    )
+    return set(map(host_files.secret_name, host_files.references(document.encode(texts).decode())))

@@ -1,0 +1,276 @@
+"""The upgrade operation: a rolling upgrade of Kubernetes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+import msgspec
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm import upgrades
+from kubefort.model import outdated
+from kubefort.model.cluster import CONTROL_PLANE, Cluster
+from kubefort.model.operation import UpgradeArguments
+from kubefort.model.removed_flags import in_version, unknown
+from kubefort.model.versions import parse
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.checks import runtimes
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired import version_overrides
+from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.render import run_modes, version_of
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.operations.bootstrap import NEEDED
+from kubefort_coordinator.core.operations.upgrade import rollback
+from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
+    ApplyUpgradeRBAC,
+    CheckCompatibility,
+    CommitVersion,
+    CompleteUpgrade,
+    DistributeArtifacts,
+    SnapshotEtcd,
+    before_etcd,
+    leave_upgrade,
+    left_in_upgrade,
+    plan_of,
+)
+from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility, checks
+from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes, has_switched
+from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
+from kubefort_coordinator.core.phases.hosts import PreflightMembers
+from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
+from kubefort_coordinator.core.state.records import OperationRecord, UpgradeRecord
+from kubefort_coordinator.core.util.text import first_lines, format_names
+from kubefort_coordinator.features.backups.phases import replication_phases
+from kubefort_coordinator.features.backups.snapshots import restore_tool
+
+
+def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    _require_same_hosts(arguments, coordinator)
+    if arguments.rollback:
+        return rollback.phases(arguments, coordinator)
+    version, ignored = arguments.version, arguments.ignored_checks
+    upgrade = rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [UpgradeNodes(hosts=batch, version=version, settings=arguments.drain, ignored=ignored)],
+        affects_pods=True,
+        require_healthy=True,
+        done=partial(coordinator.hosts.has_version, version=version),
+        before=(
+            CheckCompatibility(version=version),
+            PreflightMembers(version=version, ignored=ignored),
+            DistributeArtifacts(version=version),
+            TryArtifacts(version=version, ignored=ignored),
+            SnapshotEtcd(),
+            *replication_phases(coordinator),
+            *before_etcd(*_etcd(arguments, coordinator, make_plan(arguments, coordinator).old)),
+            ApplyUpgradeRBAC(version=version),
+        ),
+        before_workers=(CommitVersion(version=version), ApplyObjects(), ApplyCoreComponents()),
+    )
+    return (*upgrade, CompleteUpgrade())
+
+
+def _require_same_hosts(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if a host joined after the upgrade started: it would be upgraded without a drain or a gate."""
+    planned = {*arguments.hosts}
+    joined = [host.name for host in coordinator.hosts.members() if host.name not in planned]
+    if joined:
+        command = "rollback" if arguments.rollback else f"apply {arguments.version}"
+        raise Refused(
+            f"{format_names(joined, 20)} joined after this upgrade started and is not part of its plan",
+            f"run `kfctl upgrade {command}` to continue with all hosts",
+        )
+
+
+def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
+    """Return the record of the upgrade. It continues that of an earlier attempt at the same version."""
+    record, order = coordinator.records.require_cluster(), rollout.batches(arguments, coordinator)
+    planes = {host.name for host in coordinator.hosts.control_planes()}
+    plan = UpgradeRecord(
+        old=record.cluster.kubernetes_version,
+        new=arguments.version,
+        control_planes=tuple(batch[0] for batch in order if batch[0] in planes),
+        workers=tuple(batch for batch in order if batch[0] not in planes),
+        skipped=arguments.skipped,
+    )
+    previous = record.upgrade
+    if previous is None or previous.new != arguments.version:
+        return plan
+    plan = msgspec.structs.replace(plan, old=previous.old, adopted=previous.adopted)
+    if previous.done:  # that upgrade skipped hosts, or was rolled back
+        return plan
+    return msgspec.structs.replace(plan, snapshot=previous.snapshot)
+
+
+def check_rollout(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    """Check the rollout options of an upgrade. Raises InvalidInput unless it includes every host."""
+    members = [host.name for host in coordinator.hosts.members()]
+    if sorted(members) != sorted(arguments.hosts):
+        raise InvalidInput(f"an upgrade must include all hosts: {format_names(members, 20)}", "list each host once")
+    rollout.check(arguments, coordinator)
+
+
+def check(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None) -> None:
+    """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments.
+
+    `settings` are those that the cluster will have by then, if they are not the current ones.
+    """
+    record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
+    members = coordinator.hosts.members()
+    check_rollout(arguments, coordinator)
+    if arguments.rollback:
+        rollback.check(arguments, coordinator)
+        return
+    unfinished = record.upgrade is not None and not record.upgrade.done
+    if record.upgrade is not None and unfinished and record.upgrade.new != arguments.version:
+        raise Refused(
+            f"the upgrade to {record.upgrade.new} is not finished",
+            f"run `kfctl upgrade apply {record.upgrade.new}` or `kfctl upgrade rollback` first",
+        )
+    if not unfinished and all(version_of(record, host) == arguments.version for host in members):
+        raise Refused(f"the cluster already runs {arguments.version}", "run `kfctl upgrade plan` to list upgrades")
+    kubelets = [(host.name, parse(version_of(record, host))) for host in members]
+    blocker = upgrades.blocker(parse(record.cluster.kubernetes_version), target, kubelets)
+    if blocker:
+        is_rollback = record.upgrade is not None and record.upgrade.old == arguments.version
+        hint = "run `kfctl upgrade rollback` instead" if is_rollback else "run `kfctl upgrade plan` to list upgrades"
+        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
+    restore_tool(coordinator)
+    check_bundle(arguments, coordinator, settings=settings)
+
+
+def check_bundle(
+    arguments: UpgradeArguments, coordinator: Coordinator, old: str = "", settings: Cluster | None = None
+) -> None:
+    """Raise Refused if the bundle is unsigned or incomplete, or its etcd cannot follow `old`'s (default: now)."""
+    record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
+    cluster = settings or record.cluster
+    coordinator.bundles.require_signed(arguments.version, cluster.trusted_keys)
+    for host in members:
+        coordinator.bundles.get(arguments.version).require_architecture(host.name, host.facts.architecture)
+    before, after = _etcd(arguments, coordinator, old)
+    version_overrides.require_etcd_flags(cluster, after)
+    if blocker := version_overrides.etcd_blocker(before, after):
+        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", "see `kfctl upgrade component -h`")
+    artifacts = coordinator.bundles.artifacts(arguments.version)
+    found = {artifact.name for artifact in artifacts}
+    missing = [name for name in NEEDED if name not in found]
+    if missing:
+        raise Refused(
+            f"bundle {arguments.version} is missing {', '.join(missing)}",
+            "recreate it with `kfctl bundle create`, then run `kfctl bundle add DIRECTORY`",
+        )
+    modes = [run_modes(cluster, host) for host in members]
+    units = {name: None for each in modes for name, mode in each.items() if mode == "systemd"}
+    coordinator.bundles.require_binaries(arguments.version, units)
+    require_image(in_version(cluster, arguments.version), artifacts)
+    names = [each.name for each in record.cluster.all_addons]
+    coordinator.bundles.require_addons(arguments.version, record.cluster.kubernetes_version, names)
+
+
+def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:
+    """Return the etcd versions before (at `old`, default: now) and after. An external etcd does not change."""
+    record = coordinator.records.require_cluster()
+    now = old or record.cluster.kubernetes_version
+    both = (now, now if record.cluster.external_etcd else arguments.version)
+    return tuple(version_overrides.etcd_version(coordinator.bundles, each, record.overrides) for each in both)
+
+
+def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the warnings to show before the operator confirms."""
+    if arguments.rollback:
+        return rollback.warnings(arguments, coordinator)
+    record = coordinator.records.require_cluster()
+    found = [
+        upgrades.untested_version_warning(parse(arguments.version)),
+        outdated.warning("Kubernetes", arguments.version),
+        *runtimes.support_warnings(coordinator, arguments.version),
+        *first_lines([*_unreachable_warnings(arguments, coordinator)]),
+    ]
+    found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
+    if unsupported := unknown(record.cluster, arguments.version):
+        found.append(f"{arguments.version} does not support {', '.join(unsupported)}, which will be omitted")
+    if len(coordinator.hosts.members()) == 1:
+        found.append("the cluster has only one node, which is not drained: the new kubelet may restart its containers")
+    return tuple(filter(None, [*found, *downtime_warning(coordinator)]))
+
+
+def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> Iterator[str]:
+    """Yield a warning for each host that is skipped or unreachable."""
+    record = coordinator.records.require_cluster()
+    skipped = {*arguments.skipped}
+    for host in coordinator.hosts.members():
+        if host.name in skipped:
+            later = f"run `kfctl upgrade apply {arguments.version}` to upgrade it when it is reachable again"
+            yield f"{host.name} stays at {version_of(record, host)}; {later}"
+        elif not coordinator.sessions.session(host.name).connections:
+            hint = "; pass --on-unreachable=skip to skip it" if host.role != CONTROL_PLANE else ""
+            yield f"{host.name} is unreachable: the upgrade will wait for it before changing anything{hint}"
+
+
+async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Collect warnings from host preflight checks and from the cluster. Rollbacks skip preflight."""
+    of_hosts = () if arguments.rollback else await checks(coordinator, arguments.version, arguments.ignored_checks)
+    return (*of_hosts, *await check_compatibility(coordinator, arguments.version))
+
+
+def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
+    if arguments.rollback:
+        rollback.begin(arguments, coordinator)
+        return
+    record = coordinator.records.require_cluster()
+    before = record.health_baseline if record.upgrade and not record.upgrade.done else None
+    coordinator.publisher.update_cluster(upgrade=make_plan(arguments, coordinator), health_baseline=before)
+    for host in coordinator.hosts.members():
+        # Record each host's version, because the cluster's version changes before the workers are upgraded.
+        coordinator.publisher.update_host(host.name, version=version_of(record, host))
+
+
+def withdraw(coordinator: Coordinator) -> None:
+    """End the upgrade and remove its artifacts from the hosts, unless an earlier run of it has upgraded a host.
+
+    It remains the last upgrade, so that a rollback after the failure does not undo the upgrade before it.
+    """
+    record, hosts = coordinator.records.require_cluster(), coordinator.hosts.members()
+    if any(has_switched(coordinator, host.name) for host in hosts):
+        return
+    coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan_of(coordinator), done=True))
+    for host in hosts:
+        version = "" if host.version == record.cluster.kubernetes_version else host.version
+        coordinator.publisher.update_host(host.name, version=version, node_upgrade=None)
+
+
+def preempts(arguments: UpgradeArguments, running: OperationRecord) -> bool:
+    """Return whether this is a rollback and `running` is an upgrade."""
+    return arguments.rollback and running.state.kind == OPERATION_TYPE.name and not running.arguments.get("rollback")
+
+
+def ended(coordinator: Coordinator) -> None:
+    rollout.ended(coordinator)
+    end_smoke_tests(coordinator)
+    if names := left_in_upgrade(coordinator):  # aborted during its last phase
+        with coordinator.publisher.transaction():
+            for name in names:
+                leave_upgrade(coordinator, name)
+
+
+OPERATION_TYPE: OperationType = OperationType(
+    name="upgrade",
+    arguments=UpgradeArguments,
+    title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=rollout.resolve,
+    check=check,
+    begin=begin,
+    rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
+    withdraw=withdraw,
+    preempts=preempts,
+    ended=ended,
+    warnings=warnings,
+    live_warnings=live_warnings,
+)

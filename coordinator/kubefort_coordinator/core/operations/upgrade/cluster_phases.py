@@ -1,0 +1,234 @@
+"""The cluster-wide phases of an upgrade: checks, artifacts, the etcd snapshot, RBAC and completion."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+from typing import ClassVar
+
+import msgspec
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.versions import parse, rules
+from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
+from kubefort_coordinator.core.clients.kubernetes.install import install
+from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
+from kubefort_coordinator.core.clients.kubernetes.workloads import rollout_status
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import version_of
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, wait_for_all
+from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
+from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility
+from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
+from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.features.backups.retention import BEFORE_UPGRADE
+
+SNAPSHOT_COUNT = 10_000
+AT_ONCE = 32
+
+
+def plan_of(coordinator: Coordinator) -> UpgradeRecord:
+    """Return the upgrade in progress."""
+    plan = coordinator.records.require_cluster().upgrade
+    if plan is None:
+        raise AssertionError("an upgrade phase ran before the upgrade was recorded")
+    return plan
+
+
+@dataclass(frozen=True)
+class CheckCompatibility(Phase):
+    """Warn about what the cluster uses and `version` no longer supports."""
+
+    version: str = ""
+    name: ClassVar[str] = "check-compatibility"
+
+    @property
+    def title(self) -> str:
+        return f"Check the cluster's compatibility with {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return Done("\n".join(await check_compatibility(coordinator, self.version)))
+
+
+@dataclass(frozen=True)
+class DistributeArtifacts(Phase):
+    """Download the new version's binaries and images to every host before the first host is upgraded.
+
+    Control-plane hosts download one at a time: heavy disk writes slow down etcd, and a majority must never be slow.
+    """
+
+    version: str = ""
+    name: ClassVar[str] = "distribute-artifacts"
+    deadline: ClassVar[float] = 7200.0
+
+    @property
+    def title(self) -> str:
+        return f"Download the {self.version} binaries and images to every host"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        hosts = self.hosts(coordinator)
+        changes = {host.name: self.record_changes(coordinator, host) for host in hosts}
+        workers = [host.name for host in hosts if host.role != CONTROL_PLANE and changes[host.name]]
+        await in_batches(coordinator, workers, lambda name: coordinator.publisher.update_host(name, **changes[name]))
+        offline = unchecked.offline_workers(coordinator, hosts)
+        hosts = [host for host in hosts if host.name not in offline]
+        waits: list[str] = []
+        downloading = ""
+        for host in hosts:
+            plane = host.role == CONTROL_PLANE
+            if plane and downloading:
+                continue
+            if plane:
+                coordinator.publisher.update_host(host.name, **changes[host.name])
+            wait = host_health.not_converged(coordinator, host.name)
+            waits.append(wait)
+            if plane:
+                downloading = wait
+        if not plan_of(coordinator).rollback:
+            require_usable(coordinator, self.version, (host.name for host in hosts))
+        if any(waits) or not offline:
+            return wait_for_all(waits)
+        return Done(unchecked.defer(coordinator, offline))
+
+    def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
+        """Return the hosts that need the artifacts."""
+        return health_gates.participants(coordinator)
+
+    def record_changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        """Return the changes to the host's record, or {} if it needs none."""
+        if host.node_upgrade is not None or version_of(coordinator.records.require_cluster(), host) == self.version:
+            return {}
+        return {"node_upgrade": NodeUpgradeState(self.version)}
+
+
+@dataclass(frozen=True)
+class SnapshotEtcd(Phase):
+    """Save a snapshot of etcd before the upgrade, for disaster recovery."""
+
+    name: ClassVar[str] = "snapshot-etcd"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return "Save and verify an etcd snapshot"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        plan = plan_of(coordinator)
+        if all(record.name != plan.snapshot for record in snapshots.usable(coordinator)):
+            record = await snapshots.create(coordinator, series=BEFORE_UPGRADE)
+            coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
+        return DONE
+
+
+@dataclass(frozen=True)
+class ApplyUpgradeRBAC(Phase):
+    """Apply the roles and bindings that the new version's certificates need. They do not affect the old version."""
+
+    version: str = ""
+    name: ClassVar[str] = "apply-upgrade-rbac"
+
+    @property
+    def title(self) -> str:
+        return f"Apply the RBAC rules for {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        await install(coordinator.kubernetes(), rbac(rules(parse(self.version))))
+        return DONE
+
+
+@dataclass(frozen=True)
+class CommitVersion(Phase):
+    """Set the version that cluster objects are generated for. Hosts may still run an older or newer one."""
+
+    version: str = ""
+    name: ClassVar[str] = "commit-version"
+
+    @property
+    def title(self) -> str:
+        return f"Set the cluster version to {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_cluster(
+            cluster=msgspec.structs.replace(cluster, kubernetes_version=self.version),
+            upgrade=msgspec.structs.replace(plan_of(coordinator), adopted=True),
+        )
+        return DONE
+
+
+@dataclass(frozen=True)
+class CompleteUpgrade(Phase):
+    """Wait for kube-proxy and CoreDNS to roll out, then mark the upgrade as done. Skipped hosts keep their version.
+
+    Nothing restarts; hosts remove unused artifacts in the background.
+    """
+
+    name: ClassVar[str] = "complete-upgrade"
+
+    @property
+    def title(self) -> str:
+        return "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        kubernetes = coordinator.kubernetes()
+        proxy = await kubernetes.get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
+        dns = await kubernetes.get("Deployment", "coredns", "kube-system", "apps/v1")
+        absent = len(plan_of(coordinator).skipped)
+        waits = [rollout_status(each, absent) for each in (proxy, dns) if each is not None]
+        if any(waits):
+            return wait_for_all(waits, 1.0)
+        plan = plan_of(coordinator)
+        if not plan.done:
+            with coordinator.publisher.transaction():
+                coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, done=True))
+                version = coordinator.records.require_cluster().cluster.kubernetes_version
+                coordinator.events.record("", "Upgraded", f"the cluster now runs {version}")
+        await in_batches(coordinator, left_in_upgrade(coordinator), partial(leave_upgrade, coordinator))
+        return DONE
+
+
+def left_in_upgrade(coordinator: Coordinator) -> list[str]:
+    """Return the hosts whose records still describe an upgrade that has completed."""
+    record = coordinator.records.require_cluster()
+    plan = record.upgrade
+    if plan is None or not plan.done:
+        return []
+    current, hosts = record.cluster.kubernetes_version, health_gates.participants(coordinator)
+    return [host.name for host in hosts if host.node_upgrade is not None or host.version == current]
+
+
+def leave_upgrade(coordinator: Coordinator, name: str) -> None:
+    coordinator.publisher.update_host(name, version="", node_upgrade=None, smoke_test=None, attempt=None)
+
+
+@dataclass(frozen=True)
+class AdvanceEtcdSnapshot(Phase):
+    """Force a Raft snapshot, so that etcd 3.6 does not replay v2 API requests from the write-ahead log.
+
+    A starting member replays the log since its last snapshot. Each health check of etcd 3.4 left a v2 request there,
+    on which 3.6 panics ("detected disallowed v2 WAL"). No API triggers such a snapshot, so this phase appends enough
+    log entries to cause one. They change no data.
+    """
+
+    name: ClassVar[str] = "advance-etcd-snapshot"
+
+    @property
+    def title(self) -> str:
+        return "Flush v2 entries from the etcd write-ahead log for etcd 3.6"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        settings = coordinator.records.require_cluster().cluster.component("etcd")
+        count = int(settings.flag("snapshot-count") or SNAPSHOT_COUNT)
+        async with coordinator.etcd() as etcd:
+            states = [await etcd.status(url) for member in await etcd.members() for url in member.client_urls[:1]]
+            if any(each.version.startswith("3.5.") for each in states):
+                for _ in range(count // AT_ONCE + 1):
+                    await asyncio.gather(*(etcd.full_members() for _ in range(AT_ONCE)))  # alarm reads go through Raft
+        return DONE
+
+
+def before_etcd(old: str, new: str) -> tuple[Phase, ...]:
+    """Return the phases to run before the first member is upgraded from etcd version `old` to `new`."""
+    return (AdvanceEtcdSnapshot(),) if old.startswith("3.5.") and new.startswith("3.6.") else ()

@@ -1,0 +1,96 @@
+"""Read-only compatibility checks that run before a change of Kubernetes version."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from kubefort.errors import KubefortError
+from kubefort.model.versions import Version, parse
+from kubefort_coordinator.core.checks import host_health, preflight
+from kubefort_coordinator.core.clients.kubernetes import apis, metrics
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.util.text import first_lines, format_names
+
+ANSWER_S = 30.0
+"""Seconds after which a dry run goes on without the hosts, or the checks, that have not answered."""
+
+
+async def deprecated_api_requests(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Warn about APIs that `target` removes and that were requested since the API servers started."""
+    texts = await asyncio.gather(
+        *(coordinator.kubernetes(host.name).metrics() for host in coordinator.hosts.control_planes())
+    )
+    found = {api for text in texts for api in metrics.deprecated(text)}
+    return [
+        f"a client uses {api.resource} in {api.api_version}, which is removed in {api.removed}; "
+        "check the audit log to identify it"
+        for api in sorted(found, key=lambda api: (api.removed, api.api_version, api.resource))
+        if int(api.removed.partition(".")[2]) <= target.minor
+    ]
+
+
+async def deprecated_api_objects(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Warn about objects whose manifests or charts use an API that `target` removes."""
+    found = []
+    for api in apis.removed_between(current.minor, target.minor):
+        if names := await apis.objects_using(coordinator.kubernetes(), api):
+            advice = f"migrate the manifests to {api.successor}" if api.successor else "there is no replacement"
+            found.append(
+                f"{api.kind} {format_names(names)}: uses {api.api_version}, which is removed in 1.{api.minor}; {advice}"
+            )
+    return found
+
+
+async def nodes(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Warn about nodes with disk pressure."""
+    found = [
+        f"{node['metadata']['name']} has disk pressure: its kubelet may garbage-collect the new images"
+        async for page in coordinator.kubernetes().pages("Node")
+        for node in page
+        for condition in (node.get("status") or {}).get("conditions") or []
+        if condition["type"] == "DiskPressure" and condition["status"] == "True"
+    ]
+    return first_lines(found)
+
+
+async def unhealthy(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+    """Warn about what the upgrade would wait for before changing anything."""
+    connected = [
+        host.name for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections
+    ]
+    waits = [host_health.settled(coordinator, name) for name in connected]
+    return first_lines([f"the upgrade will not start while waiting for {wait}" for wait in waits if wait])
+
+
+async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...]) -> list[str]:
+    """Run preflight on the cluster's hosts, and return one message for each failed check, errors first."""
+    found = preflight.by_check(await preflight.of_members(coordinator, version, ignored, total_s=ANSWER_S))
+    lines = [
+        f"{prefix}{format_names(names)}: {preflight.describe(check)}"
+        for severity, prefix in (("error", "preflight would fail on "), ("warning", ""))
+        for check, names in found.items()
+        if check.severity == severity
+    ]
+    return first_lines(lines, preflight.MAX_FINDINGS)
+
+
+CHECKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], ...] = (
+    deprecated_api_requests,
+    deprecated_api_objects,
+    nodes,
+    unhealthy,
+)
+
+
+async def check_compatibility(coordinator: Coordinator, version: str) -> tuple[str, ...]:
+    """Return the warnings of all checks, including one if the cluster could not be queried."""
+    current = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
+    by_name, target = {check.__name__: check for check in CHECKS}, parse(version)
+    answers = await fan_out(by_name, lambda name: by_name[name](coordinator, current, target), timeout=ANSWER_S)
+    found = [warning for warnings in answers.results.values() for warning in warnings]
+    for error in answers.failures.values():
+        why = error.message if isinstance(error, KubefortError) else f"no answer within {ANSWER_S:.0f} s"
+        found.append(f"cannot check the cluster for APIs removed in {version}: {why}")
+    return tuple(dict.fromkeys(found))

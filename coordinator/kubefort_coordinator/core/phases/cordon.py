@@ -1,0 +1,218 @@
+"""Cordon and drain nodes during an operation, and restore their previous schedulability afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+from kubefort.errors import KubefortError
+from kubefort.model.document import Object
+from kubefort.model.operation import DrainSettings
+from kubefort.model.rollout_defaults import DRAIN_TIMEOUT_S
+from kubefort.model.versions import parse
+from kubefort.system import log
+from kubefort_coordinator.core.clients.kubernetes import drain
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import version_of
+from kubefort_coordinator.core.state.records import Cordon, HostRecord
+from kubefort_coordinator.core.util.notifier import Notifier
+from kubefort_coordinator.features.service_addresses.holders import move_away
+
+LOG = log.get("cordons")
+RETRY_INTERVAL_S = 5.0
+BATCH_DELAY_S = 0.1
+SAMPLED_PODS = 5000
+NO_NODE_TIMEOUT_S = 20.0
+"""The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
+
+
+async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
+    """Cordon or uncordon a node. Returns False if it does not exist. Raises the API client's errors."""
+    kubernetes = coordinator.kubernetes()
+    node = await kubernetes.get("Node", name)
+    if node is None:
+        return False
+    if bool((node.get("spec") or {}).get("unschedulable")) != unschedulable:
+        await kubernetes.patch_node(name, {"spec": {"unschedulable": unschedulable or None}})
+    return True
+
+
+async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Cordon:
+    """Record whether a node is already cordoned, then cordon it. With `keep`, `release` leaves it cordoned."""
+    cordon = coordinator.records.require_host(name).cordon
+    if cordon is None:
+        node = await coordinator.kubernetes().get("Node", name)
+        before = bool(((node or {}).get("spec") or {}).get("unschedulable"))
+        cordon = Cordon(before, keep)
+        with coordinator.publisher.transaction():
+            coordinator.publisher.update_host(name, cordon=cordon)
+            coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
+    elif keep and not cordon.keep:
+        cordon = msgspec.structs.replace(cordon, keep=True)
+        coordinator.publisher.update_host(name, cordon=cordon)
+    await set_unschedulable(coordinator, name, True)
+    return cordon
+
+
+async def release(coordinator: Coordinator, name: str) -> None:
+    """Restore the schedulability that a node had before `hold`."""
+    host = coordinator.records.host(name)
+    coordinator.timers.reset("service-addresses", name)
+    coordinator.timers.reset("drain", name)
+    coordinator.timers.reset("pods-work", name)
+    if host is None or host.cordon is None:
+        return
+    if uncordon := not host.cordon.was_cordoned and not host.cordon.keep:
+        await set_unschedulable(coordinator, name, False)
+    with coordinator.publisher.transaction():
+        if uncordon:
+            coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
+        coordinator.publisher.update_host(name, cordon=None)
+
+
+async def is_only_node(coordinator: Coordinator) -> bool:
+    """Return whether the cluster has one node, so that its pods cannot move. Nodes that joined with kubeadm count."""
+    return len(coordinator.hosts.members()) == 1 and len(await coordinator.kubernetes().list("Node")) == 1
+
+
+async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+    """Cordon and drain a node for maintenance. Returns what to wait for, or "". Raises like `evict_pods`.
+
+    The only node is left as it is: a drain would just stop its pods for longer, including those that the node needs to
+    become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
+    """
+    if await is_only_node(coordinator):
+        return ""
+    await hold(coordinator, name)
+    return await evict_pods(coordinator, name, settings)
+
+
+async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+    """Evict the pods of a cordoned node, once its Service addresses have moved. Returns what to wait for, or "".
+
+    Raises KubefortError if a pod must not be evicted, or if the drain times out and `settings.on_timeout` is "stop".
+    It times out after NO_NODE_TIMEOUT_S if only another node could help.
+    """
+    if wait := move_away(coordinator, name):
+        return wait
+    kubernetes = coordinator.kubernetes()
+    pods = await drain.pods_of(kubernetes, name)
+    elapsed = coordinator.timers.elapsed("drain", name)
+    no_node = await _lacks_node(coordinator, name, pods, settings) if elapsed >= NO_NODE_TIMEOUT_S / 2 else ""
+    is_futile = coordinator.timers.elapsed("no-node", name, active=bool(no_node)) >= NO_NODE_TIMEOUT_S / 2
+    timed_out = is_futile or elapsed >= settings.timeout_s
+    if not pods or (timed_out and settings.on_timeout == "ignore"):
+        return ""
+    if timed_out and settings.on_timeout == "delete":
+        return _first(await drain.delete(kubernetes, pods))
+    require_evictable(name, pods, settings)
+    record = coordinator.records.require_cluster()
+    oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
+    waits = await drain.evict(kubernetes, pods, oldest)
+    if timed_out:
+        coordinator.timers.reset("drain", name)
+        instead = "" if settings.scheduled else ", or pass --on-drain-timeout=delete or =ignore"
+        why = f"{no_node}, so there is no use in" if is_futile else f"timed out after {settings.timeout_s:.0f} s"
+        add = "add or uncordon a node" if is_futile else "add replicas"
+        raise KubefortError(
+            f"cannot drain node {name}: {why} waiting for {_first(waits)}",
+            f"{add} or relax the PodDisruptionBudget{instead}; then resume",
+        )
+    return _first(waits)
+
+
+async def _lacks_node(coordinator: Coordinator, name: str, pods: list[Object], settings: DrainSettings) -> str:
+    """Return why the pods that are left on a node wait for a node that does not exist, or "" if they may not.
+
+    A pod that terminates frees resources, and a node that another drain holds will return. An autoscaler may add a
+    node too, so the scheduler's verdict neither overrides a budget nor shortens a timeout that the operator raised.
+    """
+    if not pods or any("deletionTimestamp" in pod["metadata"] for pod in pods):
+        return ""
+    if await is_only_node(coordinator):
+        return "the cluster has no other node"
+    if settings.on_timeout != "stop" or settings.timeout_s > DRAIN_TIMEOUT_S:
+        return ""
+    reason = await drain.unschedulable_replacement(coordinator.kubernetes(), pods[0])
+    others = (host for host in coordinator.records.hosts() if host.name != name)
+    return "" if not reason or any(host.cordon and not host.cordon.keep for host in others) else reason
+
+
+def require_evictable(name: str, pods: list[Object], settings: DrainSettings) -> None:
+    """Raise KubefortError if one of a node's pods, or its data, would be lost and `settings` do not allow that."""
+    if refusals := [blocker for pod in pods if (blocker := drain.eviction_blocker(pod, settings))]:
+        instead = "re-run the command with the flag that allows evicting them"
+        if settings.scheduled:
+            instead = "change rebootSchedule with `kfctl apply`; then resume"
+        raise KubefortError(
+            f"cannot drain node {name}: {'; '.join(refusals[:5])}", f"move or delete these pods, or {instead}"
+        )
+
+
+async def blockers(coordinator: Coordinator, settings: DrainSettings) -> list[str]:
+    """Return why a few of the cluster's pods would stop a drain. Reads at most SAMPLED_PODS. Raises Unavailable."""
+    found, seen = list[str](), 0
+    async for page in coordinator.kubernetes().pages("Pod"):
+        placed = (pod for pod in drain.evictable(page) if pod["spec"].get("nodeName"))
+        found += filter(None, (drain.eviction_blocker(pod, settings) for pod in placed))
+        seen += len(page)
+        if found or seen >= SAMPLED_PODS:
+            break
+    return found[:5]
+
+
+def _first(waits: list[str]) -> str:
+    more = f" (and {len(waits) - 1} more)" if len(waits) > 1 else ""
+    return waits[0] + more
+
+
+def orphaned(coordinator: Coordinator) -> list[str]:
+    """Return the hosts that are still cordoned for an operation that is no longer running, and can be released."""
+    return [host.name for host in _left_cordoned(coordinator) if not is_away(coordinator, host)]
+
+
+def _left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
+    if coordinator.records.is_unconfirmed():
+        return []
+    busy = {
+        name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
+    }
+    return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy]
+
+
+def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
+    if host.cordon and host.cordon.needs and not coordinator.connectivity.passes(host.name, host.cordon.needs):
+        return True
+    if host.reboot.step in ("pending", "done"):
+        return False
+    session = coordinator.sessions.session(host.name)
+    if not session.connections or session.status is None or not session.status.healthy:
+        return True
+    return bool(coordinator.sessions.not_converged(host.name, coordinator.publisher.generation(host.name)))
+
+
+async def run(coordinator: Coordinator) -> None:
+    """Release the nodes that a failed, aborted or paused operation left cordoned. Runs until cancelled."""
+    stopped = Notifier()
+
+    def watch(kind: str, id: str) -> None:
+        """Wake the loop only when an operation stops, because each pass reads every host."""
+        if kind == "operation":
+            record = coordinator.records.operation(id)
+            if record is None or record.state.status != "running":
+                stopped.notify()
+
+    coordinator.records.watchers.append(watch)
+    try:
+        while True:
+            seen = stopped.count
+            for name in orphaned(coordinator):
+                try:
+                    await release(coordinator, name)
+                except KubefortError as error:
+                    LOG.warning("cannot uncordon node", host=name, error=error.message)
+            await stopped.wait(seen, RETRY_INTERVAL_S if _left_cordoned(coordinator) else None)
+            await asyncio.sleep(BATCH_DELAY_S)
+    finally:
+        coordinator.records.watchers.remove(watch)

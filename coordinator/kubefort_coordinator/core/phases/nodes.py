@@ -1,0 +1,153 @@
+"""Phases that register hosts as nodes and wait for them to become Ready."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import Unavailable
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import COMPLETE_PHASE
+from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.checks.vip import unannounced
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import labelled_node_of, reaches
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.phases.control_plane import POLL_INTERVAL_S
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.features.health.network import lacks_plugin
+from msgspec.structs import replace
+
+
+@dataclass(frozen=True)
+class RegisterNode(Phase):
+    """Register an additional control-plane host through the existing API servers, before its components start.
+
+    kubelet creates mirror pods only for a registered node, and otherwise waits a minute before it tries again.
+    """
+
+    name: ClassVar[str] = "register-node"
+
+    @property
+    def title(self) -> str:
+        return f"Register node {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.publisher.advance_stage(self.host, "etcd")
+        node = await coordinator.kubernetes().get("Node", self.host)
+        if node is None:
+            return Wait(
+                not_converged(coordinator, self.host) or f"the kubelet on {self.host} to register", POLL_INTERVAL_S
+            )
+        return DONE
+
+
+@dataclass(frozen=True)
+class StartNodes(Phase):
+    """Start kubelet on hosts. A control-plane host waits for its own API server, which its kubelet connects to.
+
+    With `early`, that server need only respond, because another one has created the default roles and priority classes.
+    kubelet then starts while the server checks them one by one. RegisterNodes waits for the server to be ready.
+    """
+
+    hosts: tuple[str, ...] = ()
+    early: bool = False
+    name: ClassVar[str] = "start-nodes"
+
+    @property
+    def title(self) -> str:
+        return f"Start kubelet on {', '.join(self.hosts)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        waits = []
+        for name in self.hosts:
+            host = coordinator.records.require_host(name)
+            if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
+                api = coordinator.kubernetes(name)
+                ready, why = await (_responds(api) if self.early else api.ready())
+                if not ready:
+                    waits.append(f"the API server on {name} to be ready ({why or not_converged(coordinator, name)})")
+                    continue
+            coordinator.publisher.advance_stage(name, "node")
+        return wait_for_all(waits, POLL_INTERVAL_S)
+
+
+async def _responds(api: KubernetesClient) -> tuple[bool, str]:
+    try:
+        await api.version()
+    except Unavailable as error:
+        return False, error.message
+    return True, ""
+
+
+@dataclass(frozen=True)
+class RegisterNodes(Phase):
+    """Set the labels, taints and pod CIDRs of nodes, then wait until each is Ready and its host has converged.
+
+    With the routed pod network, the other hosts must also have their routes to it, unless they are offline or slow.
+
+    With `podNetwork: external`, a node may lack its network plugin, which the operator can install only afterwards.
+    So may any node with `before_addons`, unless the pod network is the routed one.
+    """
+
+    hosts: tuple[str, ...] = ()
+    before_addons: bool = False
+    keep_taints: bool = False
+    name: ClassVar[str] = "register-nodes"
+
+    @property
+    def title(self) -> str:
+        return f"Wait for {', '.join(self.hosts)} to {'register' if self.before_addons else 'be Ready'}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        kubernetes = coordinator.kubernetes()
+        waits = []
+        for name in self.hosts:
+            host = coordinator.records.require_host(name)
+            wait = await self._register(coordinator, kubernetes, host)
+            if wait:
+                waits.append(wait)
+            elif not host.joined:
+                coordinator.publisher.update_host(name, joined=True)
+                coordinator.events.record(name, "NodeReady", f"node {name} joined the cluster")
+        return wait_for_all(waits, POLL_INTERVAL_S * min(2, len(self.hosts)))
+
+    async def _register(self, coordinator: Coordinator, kubernetes: KubernetesClient, host: HostRecord) -> str:
+        cluster = coordinator.records.require_cluster().cluster
+        current = await kubernetes.get("Node", host.name)
+        if current is None:
+            wait = not_converged(coordinator, host.name) or unannounced(coordinator)
+            return wait or f"the kubelet on {host.name} to register"
+        status = coordinator.sessions.session(host.name).status
+        node, own = labelled_node_of(cluster, host), coordinator.publisher.spec(host.name).cluster
+        patch = node_patch(current, node, own, status, registering=not self.keep_taints)
+        if patch:
+            await kubernetes.patch_node(host.name, patch)
+        ready, why = await kubernetes.node_ready(host.name)
+        plugin_follows = cluster.pod_network == "external" or (cluster.pod_network == "manifest" and self.before_addons)
+        if not ready and not (plugin_follows and lacks_plugin(current)):
+            return f"node {host.name} to be Ready ({why})"
+        if host.role == CONTROL_PLANE and reaches(host, "control-plane"):
+            serving, why = await coordinator.kubernetes(host.name).ready()
+            if not serving:
+                return f"the API server on {host.name} to be ready ({why})"
+        return not_converged(coordinator, host.name) or coordinator.routes.not_confirmed(host.name)
+
+
+@dataclass(frozen=True)
+class CompleteBootstrap(Phase):
+    """Mark the cluster as bootstrapped. Each host that enrols later gets its own join operation."""
+
+    name: ClassVar[str] = COMPLETE_PHASE
+
+    @property
+    def title(self) -> str:
+        return "Mark the cluster as initialized"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        # The hosts' records have the BMCs now. Another machine that joins under the same name must not inherit one.
+        expected = tuple(replace(each, bmc=None) for each in coordinator.records.require_cluster().expected)
+        coordinator.publisher.update_cluster(bootstrapped=True, expected=expected)
+        return DONE

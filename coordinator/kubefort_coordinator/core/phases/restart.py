@@ -1,0 +1,45 @@
+"""The phase that restarts a component."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import ClassVar
+
+from kubefort_coordinator.core.checks import host_health
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.util.text import format_names
+
+
+def now(coordinator: Coordinator) -> str:
+    """Return the current time in RFC 3339 format, which identifies a restart request."""
+    return datetime.fromtimestamp(coordinator.clock(), timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+@dataclass(frozen=True)
+class Restart(ChangeHosts):
+    """Restart a component on each host, once per `requested_at`, and wait until it is healthy."""
+
+    component: str = ""
+    requested_at: str = ""
+    name: ClassVar[str] = "restart"
+    deadline: ClassVar[float] = 600.0
+    exclusive: ClassVar[bool] = True
+    reverts: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        return f"Restart {self.component} on {format_names(self.hosts)}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        restarts = {**host.restarts, self.component: self.requested_at}
+        return {} if restarts == host.restarts else {"restarts": restarts}
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        return await host_health.may_stop(coordinator, host.name, self.component)
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.started(coordinator, name, self.component)

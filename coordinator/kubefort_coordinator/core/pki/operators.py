@@ -1,0 +1,76 @@
+"""Create operators, change their roles and revoke them."""
+
+from __future__ import annotations
+
+import re
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.access import ROLES, OperatorRole, includes
+from kubefort.model.text import printable
+from kubefort_coordinator.core.state.records import OperatorRecord, Records
+from msgspec.structs import replace
+
+KEYS_KEPT = 8
+"""The number of keys that root on the coordinator's host can issue for one name before the oldest stops working."""
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9@._+-]{0,63}")
+
+
+def parse_role(role: str) -> OperatorRole:
+    """Return `role` as a role. Raises InvalidInput if there is no such role."""
+    for each in ROLES:
+        if each == role:
+            return each
+    raise InvalidInput(f"role {printable(role, 64)!r} is not one of {', '.join(ROLES)}")
+
+
+def check_new(records: Records, name: str) -> None:
+    """Raise InvalidInput for an invalid name, and Refused if an operator has it."""
+    if not _NAME.fullmatch(name):
+        raise InvalidInput(
+            f"invalid operator name {printable(name, 80)!r}", "use up to 64 letters, digits and the characters @._+-"
+        )
+    if records.operator(name) is not None:
+        raise Refused(
+            f"operator {name} already exists", f"choose another name, or run `kfctl operator revoke {name}` first"
+        )
+
+
+def add_local_admin(records: Records, name: str, key_hash: str) -> None:
+    """Accept a key for root on the coordinator's host. Keys that had a lower role under this name stop working."""
+    known = records.operator(name)
+    kept = known.key_hashes if known and known.role == "admin" else ()
+    records.put_operator(OperatorRecord(name, tuple(dict.fromkeys((key_hash, *kept)))[:KEYS_KEPT], "admin"))
+
+
+def set_role(records: Records, name: str, role: OperatorRole | None, *, force: bool, dry_run: bool) -> list[str]:
+    """Change an operator's role, or revoke the operator if `role` is None. Return the IDs of the deleted tokens.
+
+    Lowering the role deletes the tokens that the operator created. Raises Refused for an unknown operator, and if no
+    admin would remain. `force` allows that if `kfctl init` can create a new one, which needs a single coordinator.
+    """
+    operator = records.operator(name)
+    if operator is None:
+        raise Refused(f"operator {printable(name, 80)} not found", "run `kfctl operator list`")
+    lowered = not includes(role, operator.role)
+    admins = [each.name for each in records.operators() if each.role == "admin" and each.key_hashes]
+    cluster = records.cluster()
+    if lowered and admins == [name] and cluster is not None and cluster.store_epoch:
+        raise Refused(
+            f"{name} is the last admin, and `kfctl init` cannot create one while the coordinator state is in etcd",
+            "run `kfctl operator create` to create another admin first",
+        )
+    if lowered and not force and admins == [name]:
+        raise Refused(
+            f"{name} is the last admin",
+            "create another admin first; or pass --force, and run `kfctl init` as root on the coordinator's host",
+        )
+    tokens = [each.id for each in records.tokens() if lowered and each.created_by == name]
+    if not dry_run:
+        with records.transaction():
+            for id in tokens:
+                records.delete_token(id)
+            if role is None:
+                records.delete_operator(name)
+            else:
+                records.put_operator(replace(operator, role=role))
+    return tokens

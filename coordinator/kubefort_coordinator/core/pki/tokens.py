@@ -1,0 +1,147 @@
+"""Join tokens in kubeadm's format, and a rate limit on failed attempts."""
+
+from __future__ import annotations
+
+import collections
+import datetime
+import hashlib
+import hmac
+import re
+import secrets
+import string
+import time
+from collections.abc import Callable, Mapping
+
+import msgspec
+from kubefort.config.validation import check_labels_and_taints
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.access import TOKEN_LIFETIME_S
+from kubefort.model.cluster import Role, Taint
+from kubefort.pki.ca import BACKDATED
+from kubefort.system import log
+from kubefort_coordinator.core.state.records import Records, TokenRecord
+from kubefort_coordinator.core.util.sampled_log import SampledLog
+
+_FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
+_ALPHABET = string.ascii_lowercase + string.digits
+_HINT = "create a new token with `kfctl token create`"
+_MAX_LABELS = 64
+_WINDOW_S = 60.0
+_TRIES_PER_ADDRESS = 10
+_TRIES_PER_TOKEN = 60
+
+
+def _random(length: int) -> str:
+    return "".join(secrets.choice(_ALPHABET) for _ in range(length))
+
+
+def _hash(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+class RateLimit:
+    """Counts failed attempts in the last minute, per address and per token ID.
+
+    An attacker thus cannot guess a secret from many addresses, or lock out hosts that use another token.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._failures: collections.deque[tuple[float, str, str]] = collections.deque()
+
+    def check(self, address: str, id: str) -> None:
+        """Raise Refused if there were too many failures from `address`, or from all addresses for the token `id`."""
+        while self._failures and self._failures[0][0] < self._clock() - _WINDOW_S:
+            self._failures.popleft()
+        own = sum(each == address for _, each, _ in self._failures)
+        same = sum(each == id for _, _, each in self._failures)
+        if own >= _TRIES_PER_ADDRESS or same >= _TRIES_PER_TOKEN:
+            raise Refused("too many invalid tokens in the last minute", "wait a minute, then retry with a valid token")
+
+    def failed(self, address: str, id: str) -> None:
+        self._failures.append((self._clock(), address, id))
+
+
+class Tokens:
+    """Creates, checks and consumes join tokens. Only a hash of each token's secret is stored."""
+
+    def __init__(self, records: Records, clock: Callable[[], float] = time.time) -> None:
+        self._records = records
+        self._clock = clock
+        self._limit = RateLimit()
+        self._log = SampledLog(log.get("tokens"))
+
+    def create(
+        self,
+        role: Role,
+        lifetime_s: float = 0.0,
+        uses: int = 0,
+        *,
+        host: str = "",
+        created_by: str = "",
+        labels: Mapping[str, str] | None = None,
+        taints: tuple[Taint, ...] = (),
+    ) -> str:
+        """Return a new token, and delete long-expired ones. 0 selects the defaults: 24 hours and one use."""
+        if lifetime_s < 0 or uses < 0:
+            raise InvalidInput("a token's lifetime and number of uses must not be negative")
+        if host and uses > 1:
+            raise InvalidInput(f"a token for the host {host} can be used only once", "omit --uses")
+        labels = dict(labels or {})
+        if len(labels) + len(taints) > _MAX_LABELS:
+            raise InvalidInput(f"a token can have at most {_MAX_LABELS} labels and taints")
+        if problems := [each.message for each in check_labels_and_taints("", labels, taints)]:
+            raise InvalidInput("; ".join(problems))
+        for old in self._records.tokens():
+            if old.expires < self._clock() - TOKEN_LIFETIME_S:
+                self._records.delete_token(old.id)
+        id, secret = _random(6), _random(16)
+        now = self._clock()
+        expires = now + (lifetime_s or TOKEN_LIFETIME_S)
+        self._records.put_token(
+            TokenRecord(id, _hash(secret), role, uses or 1, expires, host, created_by, labels, taints, now)
+        )
+        return f"{id}.{secret}"
+
+    def check(self, token: str, address: str, *, spent_before: bool = False) -> TokenRecord:
+        """Return the record of a valid token. Otherwise count a failure for `address`; raise Refused or InvalidInput.
+
+        With `spent_before`, accept a token that has no uses left: the caller is retrying after a lost response.
+        """
+        # Only a well-formed token has an ID. Any other text could be a secret, and is neither kept nor logged.
+        id = found[1] if (found := _FORM.fullmatch(token)) else ""
+        try:
+            self._limit.check(address, id)
+            try:
+                return self._check(token, spent_before)
+            except (Refused, InvalidInput):
+                self._limit.failed(address, id)
+                raise
+        except (Refused, InvalidInput) as error:
+            self._log.warning("join token refused", address, token_id=id, error=error.message)
+            raise
+
+    def _check(self, token: str, spent_before: bool) -> TokenRecord:
+        found = _FORM.fullmatch(token)
+        if found is None:
+            raise InvalidInput("malformed token (expected the format abcdef.0123456789abcdef)", _HINT)
+        record = self._records.token(found[1])
+        matches = hmac.compare_digest(_hash(found[2]), record.secret_sha256 if record else _hash(""))
+        if record is None or not matches:
+            raise Refused("this token is invalid", _HINT)
+        if record.expires <= self._clock():
+            moment = datetime.datetime.fromtimestamp(record.expires, datetime.timezone.utc)
+            raise Refused(f"this token expired at {moment:%Y-%m-%d %H:%M:%S} UTC", _HINT)
+        if record.created > self._clock() + BACKDATED.total_seconds():  # it would outlive its lifetime
+            moment = datetime.datetime.fromtimestamp(record.created, datetime.timezone.utc)
+            raise Refused(
+                f"this token is not valid before {moment:%Y-%m-%d %H:%M:%S} UTC, when it was created",
+                f"check the coordinator's clock; if it is right, {_HINT}",
+            )
+        if record.uses_left < 1 and not spent_before:
+            raise Refused("this token has no uses left", _HINT)
+        return record
+
+    def consume(self, record: TokenRecord) -> None:
+        """Count one use of a token. Call this in the transaction that registers the host."""
+        self._records.put_token(msgspec.structs.replace(record, uses_left=record.uses_left - 1))

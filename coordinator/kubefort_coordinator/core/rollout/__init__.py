@@ -1,0 +1,29 @@
+"""The rollout: the one way in which an operation changes the hosts of a running cluster.
+
+    baseline ─▶ for each control-plane host: gate, shift traffic, step ─▶ for each batch of workers: gate, step ─▶ gate
+
+An operation provides the step, which returns the phases that change one batch of hosts:
+
+    class RestartArguments(RolloutOptions, frozen=True):  # adds hosts, max_unavailable, groups, gate, ...
+        component: str
+
+    def phases(arguments, coordinator):
+        def step(batch):
+            return [Restart(hosts=batch, component=arguments.component)]  # usually a subclass of ChangeHosts
+
+        return rollout.phases(arguments, coordinator, step, restarts=[arguments.component])
+
+Its OperationType also uses `resolve`, `check`, `warnings` and `ended` from here, and its kfctl command has the
+decorator `rollout_options`. `resolve` fixes the hosts and their order, and the journal keeps them, so a resumed
+operation has the same phases.
+
+If a step can affect pods, a connectivity check before and after it decides whether its hosts return to service.
+
+A gate must never block a repair. By default, a rollout therefore starts on any cluster, and its gates only require that
+the cluster is no worse than at the start. Planned maintenance passes `require_healthy` instead.
+"""
+
+from kubefort_coordinator.core.phases.change import ended
+from kubefort_coordinator.core.rollout.plan import GATE, Batch, batches, check, phases, resolve, warnings
+
+__all__ = ["GATE", "Batch", "batches", "check", "ended", "phases", "resolve", "warnings"]

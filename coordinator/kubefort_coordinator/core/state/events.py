@@ -1,0 +1,76 @@
+"""Record the events that `kfctl events` shows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+from kubefort.errors import KubefortError
+from kubefort.model.document import encode
+from kubefort.model.reasons import APPLIED
+from kubefort.model.status import Event
+from kubefort.model.text import one_line
+from kubefort.system import log
+from kubefort_coordinator.core.state.records import Records
+
+LOG = log.get("coordinator")
+
+BATCH_S = 0.1
+"""Seconds for which events from agents are buffered, so that a burst takes one transaction."""
+MAX_BATCH_BYTES = 128 << 10
+"""A larger batch is stored at once, because a write to the local file blocks the event loop."""
+MAX_MESSAGE = 4000
+MAX_AGE_S, MAX_AHEAD_S = 30 * 86400.0, 60.0
+"""An agent's event with a time outside these limits gets the time of its arrival."""
+REPEATS, REPEAT_INTERVAL_S = 3, 600.0
+
+
+class EventRecorder:
+    """Write the coordinator's events immediately, and the agents' events in batches."""
+
+    def __init__(self, records: Records, clock: Callable[[], float]) -> None:
+        self._records = records
+        self._clock = clock
+        self._buffered: list[Event] = []
+        self._buffered_bytes = 0
+        self.applied = dict.fromkeys(APPLIED, 0)  # the number of events from agents with each of these reasons
+        self._warned: dict[tuple[str, str], deque[float]] = {}
+
+    def record(self, host: str, reason: str, message: str, *, warning: bool = False) -> None:
+        """Store and log an event. `host` is "" for an event about the whole cluster; `reason` is in CamelCase."""
+        message = one_line(message, MAX_MESSAGE)
+        self._records.add_event(Event(self._clock(), host, reason, message, "Warning" if warning else "Normal"))
+        LOG.info(message, host=host, reason=reason)
+
+    def warn_rarely(self, host: str, reason: str, message: str) -> None:
+        """Record a warning that a host can cause at will, at most REPEATS times in REPEAT_INTERVAL_S seconds."""
+        times, now = self._warned.setdefault((host, reason), deque(maxlen=REPEATS)), self._clock()
+        if len(times) < REPEATS or abs(now - times[0]) > REPEAT_INTERVAL_S:
+            times.append(now)
+            self.record(host, reason, message, warning=True)
+
+    def receive(self, host: str, event: Event) -> None:
+        """Buffer an event from an agent, and store it within BATCH_S seconds. Requires a running event loop."""
+        now = self._clock()
+        time = event.time if now - MAX_AGE_S <= event.time <= now + MAX_AHEAD_S else now
+        self._buffered.append(msgspec.structs.replace(event, time=time, host=host, source="agent"))
+        if event.reason in self.applied:
+            self.applied[event.reason] += 1
+        self._buffered_bytes += len(encode(event))
+        if self._buffered_bytes > MAX_BATCH_BYTES:
+            self.flush()
+        elif len(self._buffered) == 1:
+            asyncio.get_running_loop().call_later(BATCH_S, self.flush)
+
+    def flush(self) -> None:
+        """Store the buffered events in one transaction. If the store fails, log the error and drop them."""
+        events, self._buffered, self._buffered_bytes = self._buffered, [], 0
+        if events:
+            try:
+                with self._records.transaction():
+                    for event in events:
+                        self._records.add_event(event)
+            except KubefortError as error:
+                LOG.error("failed to store events", count=len(events), error=error.message)

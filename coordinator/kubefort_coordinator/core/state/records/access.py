@@ -1,0 +1,371 @@
+"""Read and write typed records in the store."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model.document import Document, decode, encode
+from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Event, Facts
+from kubefort_coordinator.core.state.records.documents import (
+    ClusterRecord,
+    CSRRecord,
+    FleetCARecord,
+    HostRecord,
+    OperationRecord,
+    OperatorRecord,
+    RoutesRecord,
+    ServicesRecord,
+    Settings,
+    SnapshotRecord,
+    TokenRecord,
+)
+from kubefort_coordinator.core.state.records.host_index import HostIndex, identifiers
+from kubefort_coordinator.core.state.records.operations import Operations
+from kubefort_coordinator.core.state.records.specs import Specs
+from kubefort_coordinator.core.state.store import Store
+from kubefort_coordinator.features.addons.records import AddonRecord
+
+D = TypeVar("D", bound=Document)
+
+
+class Records:
+    """Typed access to the store. Calls `on_change` and all `watchers` with the kind and name after every change.
+
+    A write that changes nothing is skipped, because every change re-runs the waiting phases. Hosts and specs are
+    read from the store only once, so nothing else may write them while this object is in use.
+
+    Attributes:
+        rollbacks: Increases when a change to the cluster, a host or a spec is rolled back. What was derived from these
+            records is then outdated.
+    """
+
+    def __init__(self, store: Store, on_change: Callable[[str, str], None] = lambda kind, name: None) -> None:
+        self.store = store
+        self.on_change = on_change
+        self.watchers: list[Callable[[str, str], None]] = []
+        self.rollbacks = self._cached_writes = 0
+        self._host_index: HostIndex | None = None
+        self._decoded_specs: Specs | None = None
+        self._cluster: tuple[bytes, ClusterRecord] | None = None
+        self._fleet_ca = b"{}", FleetCARecord()
+        self._services = b"{}", ServicesRecord()
+        self._operations = Operations(store)
+        self._depth = 0
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Commit all enclosed writes or none. Transactions nest."""
+        self._depth += 1
+        before = self._cached_writes
+        try:
+            with self.store.transaction():
+                yield
+            if self._depth == 1:
+                self._operations.committed()
+        except BaseException:
+            if self._cached_writes != before:
+                self._host_index = self._decoded_specs = None
+                self.rollbacks += 1
+            if self._depth == 1:
+                self._operations.rolled_back()
+            raise
+        finally:
+            self._depth -= 1
+
+    def _get(self, kind: str, name: str, type_: type[D]) -> D | None:
+        body = self.store.get(kind, name)
+        return None if body is None else decode(body, type_, f"record {kind}/{name}")
+
+    def _put(self, kind: str, name: str, document: Document) -> None:
+        body = encode(document)
+        if self.store.get(kind, name) != body:
+            if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
+                decode(body, type(document), f"cannot store {kind} {name}")
+            self.store.put(kind, name, body)
+            if isinstance(document, HostRecord):
+                self._hosts.put(document)
+            self._changed(kind, name)
+
+    def _changed(self, kind: str, name: str) -> None:
+        self._cached_writes += kind in ("cluster", "host", "services")
+        for notify in (self.on_change, *self.watchers):
+            notify(kind, name)
+
+    def _all(self, kind: str, type_: type[D]) -> list[D]:
+        return [decode(body, type_, f"record {kind}/{name}") for name, body in self.store.items(kind)]
+
+    def _delete(self, kind: str, name: str) -> bool:
+        found = self.store.delete(kind, name)
+        self._changed(kind, name)
+        return found
+
+    def settings(self) -> Settings:
+        """Return the coordinator's settings. Raises KubefortError before `setup` has run."""
+        settings = self._get("settings", "settings", Settings)
+        if settings is None:
+            raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
+        return settings
+
+    def put_settings(self, settings: Settings) -> None:
+        self._put("settings", "settings", settings)
+
+    def fleet_ca(self) -> FleetCARecord:
+        """Return the state of the fleet CA. The result is cached, because every session reads it constantly."""
+        body = self.store.get("fleet-ca", "fleet-ca") or b"{}"
+        if self._fleet_ca[0] != body:
+            self._fleet_ca = body, decode(body, FleetCARecord, "record fleet-ca")
+        return self._fleet_ca[1]
+
+    def put_fleet_ca(self, record: FleetCARecord) -> None:
+        self._put("fleet-ca", "fleet-ca", record)
+
+    def cluster(self) -> ClusterRecord | None:
+        """Return the cluster record, or None before `kfctl init` has run. Cached."""
+        body = self.store.get("cluster", "cluster")
+        if body is None:
+            return None
+        if self._cluster is None or self._cluster[0] != body:
+            self._cluster = body, decode(body, ClusterRecord, "record cluster/cluster")
+        return self._cluster[1]
+
+    def require_cluster(self) -> ClusterRecord:
+        """Return the cluster record. Raises Refused before `kfctl init` has run."""
+        record = self.cluster()
+        if record is None:
+            raise Refused("there is no cluster yet", "run `kfctl init` on the coordinator host")
+        return record
+
+    def require_bootstrapped_cluster(self) -> ClusterRecord:
+        """Return the cluster record. Raises Refused unless the bootstrap has succeeded."""
+        record = self.require_cluster()
+        if not record.bootstrapped:
+            raise Refused(
+                "the cluster bootstrap has not completed",
+                "check `kfctl operation list`, then re-run `kfctl init` on the first host",
+            )
+        return record
+
+    def require_stacked_etcd(self) -> ClusterRecord:
+        """Return the record of a bootstrapped cluster. Raises Refused if it uses an external etcd."""
+        record = self.require_bootstrapped_cluster()
+        if record.cluster.external_etcd:
+            raise Refused("this cluster uses an external etcd, which Kubefort does not manage", "use etcdctl instead")
+        return record
+
+    def is_unconfirmed(self) -> bool:
+        """Return whether the state is from a backup, and still waits for `kfctl coordinator confirm`."""
+        return (record := self.cluster()) is not None and record.unconfirmed
+
+    def require_confirmed(self) -> None:
+        """Raise Refused if `is_unconfirmed`."""
+        if self.is_unconfirmed():
+            raise Refused(
+                "the restored coordinator state has not been confirmed, and may lack keys that the hosts use",
+                "run `kfctl coordinator confirm` first",
+            )
+
+    def put_cluster(self, record: ClusterRecord) -> None:
+        self._put("cluster", "cluster", record)
+
+    def delete_cluster(self) -> None:
+        """Delete the cluster record, and those of its CSRs, snapshots and add-ons."""
+        with self.transaction():
+            for snapshot in self.snapshots():
+                self.delete_snapshot(snapshot.name)
+            for addon in self.addons():
+                self.delete_addon(addon.key)
+            self.delete_csrs("")
+            self.delete_services()
+            self._delete("cluster", "cluster")
+
+    def services(self) -> ServicesRecord | None:
+        """Return the Service addresses, or None if there is no pool and nothing is left to clean up. Cached."""
+        body = self.store.get("services", "services")
+        if body is not None and self._services[0] != body:
+            self._services = body, decode(body, ServicesRecord, "record services")
+        return None if body is None else self._services[1]
+
+    def service_addresses(self) -> tuple[ServiceAddress, ...]:
+        return (self.services() or ServicesRecord()).addresses
+
+    def put_services(self, record: ServicesRecord) -> None:
+        self._put("services", "services", record)
+
+    def delete_services(self) -> None:
+        self._delete("services", "services")
+
+    def addons(self) -> list[AddonRecord]:
+        return self._all("addon", AddonRecord)
+
+    def addon(self, key: str) -> AddonRecord | None:
+        return self._get("addon", key, AddonRecord)
+
+    def put_addon(self, record: AddonRecord) -> None:
+        self._put("addon", record.key, record)
+
+    def delete_addon(self, key: str) -> None:
+        self._delete("addon", key)
+
+    @property
+    def _hosts(self) -> HostIndex:
+        if self._host_index is None:
+            self._host_index = HostIndex(self._all("host", HostRecord))
+        return self._host_index
+
+    def hosts(self) -> list[HostRecord]:
+        """Return all hosts in enrolment order."""
+        return list(self._hosts.all.values())
+
+    def control_plane_hosts(self) -> list[HostRecord]:
+        """Return the hosts with the control-plane role, at any stage, in enrolment order."""
+        return list(self._hosts.control_planes.values())
+
+    def similar_hosts(self, name: str, address: str, facts: Facts) -> list[HostRecord]:
+        """Return the host with this name, then those that share an address, the machine ID or the product UUID."""
+        others = (each for each in self._hosts.sharing(identifiers(address, facts)) if each.name != name)
+        return [*filter(None, [self.host(name)]), *others]
+
+    def host(self, name: str) -> HostRecord | None:
+        return self._hosts.all.get(name)
+
+    def require_host(self, name: str) -> HostRecord:
+        """Return a host record. Raises Refused for an unknown host."""
+        record = self.host(name)
+        if record is None:
+            raise Refused(f"there is no host {name}", "run `kfctl nodes` to list the hosts")
+        return record
+
+    def put_host(self, record: HostRecord) -> None:
+        self._put("host", record.name, record)
+
+    def delete_host(self, name: str) -> None:
+        with self.transaction():
+            self._cached_writes += 1
+            self._hosts.delete(name)
+            self._delete("host", name)
+            self._specs.delete(name)
+            self._changed("spec", name)
+            self.delete_csrs(name)
+
+    @property
+    def _specs(self) -> Specs:
+        if self._decoded_specs is None:
+            self._decoded_specs = Specs(self.store)
+        return self._decoded_specs
+
+    def spec(self, host: str) -> NodeSpec | None:
+        """Return the spec that was last published for a host, or None."""
+        return self._specs.get(host)
+
+    def put_spec(self, spec: NodeSpec) -> None:
+        if spec != self.spec(spec.node.name):
+            with self.transaction():
+                self._cached_writes += 1
+                self._specs.put(spec)
+            self._changed("spec", spec.node.name)
+
+    def routes(self) -> RoutesRecord:
+        return self._get("routes", "routes", RoutesRecord) or RoutesRecord()
+
+    def put_routes(self, record: RoutesRecord) -> None:
+        self._put("routes", "routes", record)
+
+    def operator(self, name: str) -> OperatorRecord | None:
+        return self._get("operator", name, OperatorRecord)
+
+    def operators(self) -> list[OperatorRecord]:
+        return self._all("operator", OperatorRecord)
+
+    def delete_operator(self, name: str) -> bool:
+        return self._delete("operator", name)
+
+    def put_operator(self, record: OperatorRecord) -> None:
+        self._put("operator", record.name, record)
+
+    def tokens(self) -> list[TokenRecord]:
+        return self._all("token", TokenRecord)
+
+    def token(self, id: str) -> TokenRecord | None:
+        return self._get("token", id, TokenRecord)
+
+    def put_token(self, record: TokenRecord) -> None:
+        self._put("token", record.id, record)
+
+    def delete_token(self, id: str) -> bool:
+        return self._delete("token", id)
+
+    def operations(self) -> list[OperationRecord]:
+        """Return all operations, in the order in which they were started or last resumed."""
+        return self._operations.all()
+
+    def operation(self, id: str) -> OperationRecord | None:
+        return self._operations.get(id)
+
+    def require_operation(self, id: str) -> OperationRecord:
+        """Return an operation record. Raises Refused for an unknown ID."""
+        record = self.operation(id)
+        if record is None:
+            raise Refused(f"there is no operation {id}", "run `kfctl operation list` to list the operations")
+        return record
+
+    def put_operation(self, record: OperationRecord) -> None:
+        with self.transaction():
+            changed = self._operations.put(record)
+        if changed:
+            self._changed("operation", record.state.id)
+
+    def delete_operation(self, id: str) -> bool:
+        with self.transaction():
+            found = self._operations.delete(id)
+        self._changed("operation", id)
+        return found
+
+    def snapshots(self) -> list[SnapshotRecord]:
+        """Return all etcd snapshots, oldest first."""
+        return sorted(self._all("snapshot", SnapshotRecord), key=lambda record: record.created)
+
+    def require_snapshot(self, name: str) -> SnapshotRecord:
+        """Return a snapshot record. Raises Refused for an unknown name."""
+        record = self._get("snapshot", name, SnapshotRecord)
+        if record is None:
+            raise Refused(f"there is no snapshot {name}", "run `kfctl etcd snapshot list` to list the snapshots")
+        return record
+
+    def put_snapshot(self, record: SnapshotRecord) -> None:
+        self._put("snapshot", record.name, record)
+
+    def delete_snapshot(self, name: str) -> bool:
+        return self._delete("snapshot", name)
+
+    def csrs(self) -> list[CSRRecord]:
+        return self._all("request", CSRRecord)
+
+    def csr(self, name: str) -> CSRRecord | None:
+        return self._get("request", name, CSRRecord)
+
+    def put_csr(self, record: CSRRecord) -> None:
+        self._put("request", record.request.name, record)
+
+    def delete_csrs(self, host: str) -> None:
+        for record in self.csrs():
+            if record.host == host:
+                self._delete("request", record.request.name)
+
+    def operation_of(self, host: str) -> OperationRecord | None:
+        """Return the newest operation that changes a host, or None."""
+        return next((record for record in reversed(self.operations()) if host in record.hosts), None)
+
+    def add_event(self, event: Event) -> None:
+        """Store an event. Each agent has a quota. So has each reason of the coordinator: a host can cause some."""
+        owner = event.host if event.source == "agent" else f"{event.host}/{event.reason}"
+        self.store.add_event(encode(event), owner)
+        self.on_change("event", "")
+
+    def events(self, after: int = 0) -> list[tuple[int, Event]]:
+        """Return (number, event) for each event whose number is greater than `after`."""
+        return [(number, decode(body, Event, f"event {number}")) for number, body in self.store.events(after)]

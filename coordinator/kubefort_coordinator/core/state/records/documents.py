@@ -1,0 +1,472 @@
+"""The stored record types: cluster, hosts, tokens, operators, snapshots, CSRs and operations."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from kubefort.model.access import OperatorRole
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, RunMode, Taint, VirtualIP
+from kubefort.model.connectivity import Step
+from kubefort.model.document import Document
+from kubefort.model.keys import Key, KeyStep
+from kubefort.model.operation import OperationState
+from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
+from kubefort.model.power import Bmc
+from kubefort.model.power_record import PowerRecord
+from kubefort.model.service_addresses import ServiceAddress
+from kubefort.model.spec import (
+    Artifact,
+    EtcdMembership,
+    RebootSpec,
+    RestoreCheck,
+    SelfUpgradeSpec,
+    SmokeTestSpec,
+    Stage,
+    UpgradeStep,
+    VipAuthMode,
+    VipKey,
+)
+from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.tunnel import TunnelUse
+
+SNAPSHOT_SUFFIX = ".tar"
+
+
+class Settings(Document, frozen=True):
+    """The address at which agents reach the coordinator. Written by `setup`.
+
+    `moved` is set if the coordinator's host had another address before, which some agents may still use.
+    """
+
+    address: str
+    moved: bool = False
+
+
+class RoutesRecord(Document, frozen=True):
+    """The version of the route table, and its version when the coordinator was last restored from a backup."""
+
+    version: int = 0
+    restored_version: int = 0
+
+
+class FleetCARecord(Document, frozen=True):
+    """The version of the fleet CA that signs the server certificate, and the progress of a rotation.
+
+    Attributes:
+        step: "use" while the next version signs client certificates; "drop" while hosts still trust the previous one.
+        old_keys: During "use", the hashes of the keys that hosts and operators had when the rotation began.
+        confirmed: During "use", the operators who have called with a new key.
+    """
+
+    version: int = 1
+    step: Literal["", "use", "drop"] = ""
+    old_keys: frozenset[str] = frozenset()
+    confirmed: tuple[str, ...] = ()
+
+
+class HealthBaseline(Document, frozen=True):
+    """The problems that the cluster already had before a rollout.
+
+    Attributes:
+        ready_pods: Workload → number of ready pods, for each workload that had too few.
+        error_ratio: The fraction of API requests that failed with a server error.
+        nodes, api_servers, etcd_members: The names of those that were unhealthy.
+        unmeasured: The checks that could not be made, so that there is nothing to compare with.
+    """
+
+    ready_pods: dict[str, int] = {}
+    error_ratio: float = 0.0
+    nodes: tuple[str, ...] = ()
+    api_servers: tuple[str, ...] = ()
+    etcd_members: tuple[str, ...] = ()
+    unmeasured: tuple[str, ...] = ()
+
+
+class UpgradeRecord(Document, frozen=True):
+    """An upgrade that has started and has not yet completed.
+
+    Attributes:
+        control_planes, workers: The control-plane hosts in rollout order, and the workers in batches.
+        skipped, unchecked: The hosts that are left out of the rollout, and the workers that missed its first checks.
+        snapshot: The name of the etcd snapshot that was saved before the upgrade.
+        adopted: Whether the cluster's own Kubernetes objects have been updated to the new version.
+        rollback: Whether hosts are rolling back. The rollout then covers only those that had left the old version.
+    """
+
+    old: str
+    new: str
+    control_planes: tuple[str, ...]
+    workers: tuple[tuple[str, ...], ...] = ()
+    snapshot: str = ""
+    done: bool = False
+    skipped: tuple[str, ...] = ()
+    adopted: bool = False
+    rollback: bool = False
+    unchecked: tuple[str, ...] = ()
+
+
+class NodeUpgradeState(Document, frozen=True):
+    """The progress of one host's upgrade to `version`.
+
+    Attributes:
+        done: Whether the host is fully upgraded. It keeps the old artifacts until all hosts are, because pods move.
+    """
+
+    version: str
+    step: UpgradeStep = "artifacts"
+    done: bool = False
+
+
+class Attempt(Document, frozen=True):
+    """A change to a host that has yet to prove healthy; see kubefort_coordinator.core.phases.change.
+
+    Attributes:
+        previous: The changed fields of the host's record, with their earlier values. Empty if those did not work.
+        failure: Why the change was reverted, or "" if it was not.
+    """
+
+    change: str
+    previous: dict[str, object] = {}
+    failure: str = ""
+
+
+class RebootState(Document, frozen=True):
+    """The progress of a host's current or last reboot; see kubefort_coordinator.features.reboot.operation.
+
+    Attributes:
+        request: What the host is asked to do now. Set only while the operation is running.
+        boot_id: The boot that is to end, or "" if no reboot has been decided.
+        unresolved: The reasons for which the host still required a reboot right after its last one.
+        ended: When the host was last done, in seconds since 1970.
+    """
+
+    step: Literal["pending", "updating", "updated", "rebooting", "rebooted", "done"] = "pending"
+    request: RebootSpec | None = None
+    boot_id: str = ""
+    unresolved: tuple[str, ...] = ()
+    ended: float = 0.0
+
+    def is_unresolved(self, status: NodeStatus | None) -> bool:
+        """Return whether the host requires a reboot, but only for reasons that its last reboot did not remove."""
+        required = status.reboot_required if status else None
+        return bool(required) and all(each in self.unresolved for each in required or ())
+
+
+class Cordon(Document, frozen=True):
+    """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it.
+
+    `needs` are the steps of the connectivity check that must pass first, because one of them broke in a rollout.
+    """
+
+    was_cordoned: bool = False
+    keep: bool = False
+    needs: tuple[Step, ...] = ()
+
+
+class LabelsAndTaints(Document, frozen=True):
+    """The labels and taints that an operator sets on a node."""
+
+    labels: dict[str, str] = {}
+    taints: tuple[Taint, ...] = ()
+    untainted: bool = False
+
+
+class Rotation(Document, frozen=True):
+    """A key rotation in progress.
+
+    Attributes:
+        begun: The step after which the current or latest operation started.
+        done: The last step that every host has completed.
+        done_at: When that step was completed, in seconds since 1970.
+        finished: The last step for which pods and Secrets have also been updated.
+    """
+
+    keys: tuple[Key, ...]
+    begun: KeyStep = ""
+    done: KeyStep = ""
+    done_at: float = 0.0
+    finished: KeyStep = ""
+
+
+class ServiceKeys(Document, frozen=True):
+    """The versions of the key that authenticates the advertisements of Service addresses.
+
+    Attributes:
+        other: The version that is also accepted during a rotation, or 0.
+        rotated: When the last rotation ended or the pool was added, in seconds since 1970.
+        exposed: Whether a host that is no longer trusted may know the key.
+    """
+
+    signing: int = 1
+    other: int = 0
+    rotated: float = 0.0
+    exposed: bool = False
+
+
+class ServicesRecord(Document, frozen=True):
+    """The addresses of Services and their nodes. `term` is the coordinator's term when they were last decided."""
+
+    addresses: tuple[ServiceAddress, ...] = ()
+    term: int = 0
+
+
+class ClusterRecord(Document, frozen=True):
+    """The cluster's configuration and progress.
+
+    Attributes:
+        expected: The hosts that the bootstrap waits for, including `first`.
+        vip_rotated: When the VRRP key was last rotated, in seconds since 1970. See NodeSpec for the other vip_* fields.
+        drained_api_server: The host that load balancers skip because its API server is about to stop, or "".
+        etcd_token: Identifies the latest etcd restore; "" if there was none.
+        restored: Equals `etcd_token` once etcd serves the restored data.
+        term, store_epoch, other_vips, tunnel: See NodeSpec.
+        restarts: Component → when a restart was last requested (RFC 3339).
+        node_metadata: Host name → the labels and taints to apply when a removed host, or its replacement, joins.
+        key_versions: Key → its current version (default 1). `rotation` lists the keys that are getting the next one.
+        renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
+        revision: The etcd revision at which the marker `data_id` was last written, or etcd was last restored.
+        revision_time: When the marker was last written, in seconds since 1970; 0 if any data is accepted.
+        data_problem: How etcd's data differs from that, or "". See kubefort_coordinator.features.backups.etcd_data.
+        health_baseline: What the gates of planned maintenance compare with; see kubefort_coordinator.core.rollout.gate.
+        overrides: The version overrides for joining hosts; see kubefort_coordinator.core.desired.version_overrides.
+        unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
+        reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
+        core_objects: The objects that the cluster is known to have had; see kubefort_coordinator.features.addons.own_objects.
+    """
+
+    cluster: Cluster
+    first: str
+    expected: tuple[HostEntry, ...] = ()
+    ignored_checks: tuple[str, ...] = ()
+    bootstrapped: bool = False
+    vip_keys: tuple[VipKey, ...] = ()
+    vip_send_key: int = 0
+    vip_auth: VipAuthMode = "enforce"
+    vip_holder: str = ""
+    vip_rotated: float = 0.0
+    drained_api_server: str = ""
+    etcd_token: str = ""
+    restored: str = ""
+    term: int = 0
+    upgrade: UpgradeRecord | None = None
+    restarts: dict[str, str] = {}
+    node_metadata: dict[str, LabelsAndTaints] = {}
+    key_versions: dict[Key, int] = {}
+    rotation: Rotation | None = None
+    renew_before: float = 0.0
+    revision: int = 0
+    revision_time: float = 0.0
+    data_id: str = ""
+    data_problem: str = ""
+    store_epoch: int = 0
+    health_baseline: HealthBaseline | None = None
+    overrides: dict[str, str] = {}
+    service_keys: ServiceKeys = ServiceKeys()
+    unconfirmed: bool = False
+    reverted_term: int = 0
+    other_vips: tuple[VirtualIP, ...] = ()
+    tunnel: TunnelUse = ""
+    core_objects: tuple[str, ...] = ()
+
+    @property
+    def vips(self) -> tuple[VirtualIP, ...]:
+        """Return the virtual IPs that the control-plane hosts serve."""
+        return tuple(filter(None, (self.cluster.vip, *self.other_vips)))
+
+    @property
+    def announces_vip(self) -> bool:
+        """Return whether the hosts announce the virtual IPs over BGP. They all have the same mode."""
+        return any(each.mode == "bgp" for each in self.vips)
+
+    @property
+    def awaited(self) -> tuple[HostEntry, ...]:
+        """Return the entries whose addresses are reserved: the expected hosts, until the bootstrap has ended."""
+        return () if self.bootstrapped else self.expected
+
+    def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
+        """Return the labels and taints that a host's node gets when it joins."""
+        entry = self.entry(name)
+        return self.node_metadata.get(name) or (
+            LabelsAndTaints(entry.labels, entry.taints) if entry else LabelsAndTaints()
+        )
+
+    def entry(self, name: str) -> HostEntry | None:
+        """Return the operator's entry for a host, or None."""
+        return next((entry for entry in self.expected if entry.name == name), None)
+
+
+class HostRecord(Document, frozen=True):
+    """An enrolled host.
+
+    Attributes:
+        pod_index: Selects the host's CIDR in each pod subnet.
+        key_hashes: The hashes of the public keys that the host may authenticate with.
+        replaced_keys: The hashes of the keys that renewals have replaced since the host last enrolled.
+        contested: The evidence that two machines use the host's identity, or "" (see api/contested.py).
+        untainted: Whether an operator removed the control-plane taint with `kfctl node taint`, or from a lost node.
+        run_modes: Component → its run mode on this host, if that differs from the cluster's.
+        settings: Component → its settings on this host while a configuration change rolls out.
+        fields: Cluster field → its value on this host, as JSON data, while a configuration change rolls out.
+        kubelet: The host's own kubelet settings.
+        balancer: The load balancer on this host while the cluster switches kinds; "" follows the cluster.
+        version: The host's Kubernetes version; "" follows the cluster.
+        restarts, paused_until, renew_before, containerd, adopted, smoke_test, accepted_data: See NodeSpec.
+        certificate_not_after: When its newest client certificate expires, in seconds since 1970; 0 if unknown.
+        key_step: The host's step in the current key rotation.
+        observed_generation: The newest spec generation that the host has reported, and therefore has on disk.
+        snapshots: The etcd snapshots that the host keeps.
+        restore_check: See NodeSpec.
+        self_upgrade: The self-upgrade in progress. `self_upgrade_error` says why the last one failed.
+        overrides: See kubefort_coordinator.core.desired.version_overrides.
+        restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
+        synced_term: The newest term in which the host has followed this coordinator. It cannot diverge again in it.
+        leaving: Whether a forced reset of the host is running. The host then gets no secrets or certificates.
+        previous_addresses: See Node, and kubefort_coordinator.features.address_changes.host_addresses.
+        left_behind: The cluster moved to another network without the host. No route leads to it until it connects.
+    """
+
+    name: str
+    role: Role
+    address: str
+    facts: Facts
+    pod_index: int
+    stage: Stage = "enrolled"
+    key_hashes: tuple[str, ...] = ()
+    labels: dict[str, str] = {}
+    taints: tuple[Taint, ...] = ()
+    etcd: EtcdMembership | None = None
+    ignored_checks: tuple[str, ...] = ()
+    enrolled: float = 0.0
+    joined: bool = False
+    run_modes: dict[str, RunMode] = {}
+    settings: dict[str, ComponentSettings] = {}
+    fields: dict[str, object] = {}
+    kubelet: HostKubelet = HostKubelet()
+    balancer: Literal["", "none", "haproxy", "nginx"] = ""
+    version: str = ""
+    node_upgrade: NodeUpgradeState | None = None
+    smoke_test: SmokeTestSpec | None = None
+    attempt: Attempt | None = None
+    cordon: Cordon | None = None
+    certificate_not_after: float = 0.0
+    restarts: dict[str, str] = {}
+    paused_until: float = 0.0
+    key_step: KeyStep = ""
+    renew_before: float = 0.0
+    observed_generation: int = 0
+    snapshots: tuple[Artifact, ...] = ()
+    restore_check: RestoreCheck | None = None
+    self_upgrade: SelfUpgradeSpec | None = None
+    self_upgrade_error: str = ""
+    reboot: RebootState = RebootState()
+    overrides: dict[str, str] = {}
+    containerd: str = ""
+    adopted: bool = False
+    restored_generation: int = 0
+    synced_term: int = 0
+    leaving: bool = False
+    replaced_keys: tuple[str, ...] = ()
+    contested: str = ""
+    untainted: bool = False
+    accepted_data: tuple[str, ...] = ()
+    previous_addresses: tuple[str, ...] = ()
+    left_behind: bool = False
+    power: PowerRecord = PowerRecord()
+    bmc: Bmc | None = None
+
+    def identity(self, now: float) -> IdentityState:
+        """Return whether the host's client certificate is valid, expired or revoked."""
+        if not self.key_hashes:
+            return "revoked"
+        return "expired" if 0 < self.certificate_not_after <= now else "valid"
+
+
+class OperatorRecord(Document, frozen=True):
+    """An operator, and the hashes of the public keys that the operator may authenticate with."""
+
+    name: str
+    key_hashes: tuple[str, ...]
+    role: OperatorRole = "viewer"
+    created_by: str = ""
+
+
+class TokenRecord(Document, frozen=True):
+    """A join token: its public ID and the hash of its secret. `expires` and `created` are in seconds since 1970.
+
+    `host` is the only name that may enrol with the token, even if that name is in use; "" admits any unused name.
+    """
+
+    id: str
+    secret_sha256: str
+    role: Role
+    uses_left: int
+    expires: float
+    host: str = ""
+    created_by: str = ""  # the name of an operator
+    labels: dict[str, str] = {}
+    taints: tuple[Taint, ...] = ()
+    created: float = 0.0
+
+
+class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
+    """An etcd snapshot.
+
+    Attributes:
+        sha256: The checksum of the compressed and encrypted file.
+        data_size, data_sha256: The size in bytes and the checksum of the plain snapshot.
+        encryption_keys: PROVIDER:NAME of each key that encrypts one of its Secrets.
+        cas: The digests of the cluster CA certificates that it contains, or () if they are unknown.
+        imported: Whether it was added from a file or fetched from S3. It then stays until it is deleted.
+    """
+
+    sha256: str
+    data_size: int
+    data_sha256: str
+    encryption_keys: tuple[str, ...] = ()
+    cas: tuple[str, ...] = ()
+    imported: bool = False
+
+    @property
+    def data(self) -> Artifact:
+        """The plain snapshot, as an artifact for a host that restores it."""
+        return Artifact(kind="snapshot", name=self.name, sha256=self.data_sha256, size=self.data_size)
+
+    @property
+    def artifact(self) -> Artifact:
+        """The encrypted file, as an artifact for the hosts that keep it."""
+        return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
+
+
+class CSRRecord(Document, frozen=True):
+    """A CSR for an external CA, and its certificate (PEM) once imported. `host` is "" for the coordinator."""
+
+    host: str
+    request: SigningRequest
+    certificate: str = ""
+
+
+class OperationRecord(Document, frozen=True):
+    """A journalled operation.
+
+    Attributes:
+        hosts: The hosts that the operation changes.
+        pausing: Whether it stops after the current phase.
+        deferred: Whether it is queued and not yet started: its arguments are unresolved and it has no hosts or phases.
+        withdrawn: Whether it failed before it changed anything, so that resuming starts it from the beginning.
+        request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
+            Only "<planner>" remains after operations were removed from the queue.
+        host_resumes: How often the joining host itself has resumed it.
+        tolerated_problems: What was already wrong with the cluster when its rollout started.
+        worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
+    """
+
+    state: OperationState
+    arguments: dict[str, object]
+    hosts: tuple[str, ...] = ()
+    pausing: bool = False
+    deferred: bool = False
+    withdrawn: bool = False
+    request: str = ""
+    host_resumes: int = 0
+    tolerated_problems: HealthBaseline | None = None
+    worked: dict[str, tuple[Step, ...]] = {}

@@ -1,0 +1,97 @@
+"""The stored form of the operations, and their copy in memory.
+
+    operation/ID         the whole record
+    phase/ID/POSITION    a phase that has changed since the whole record was written
+
+A rollout of 5,000 hosts has 10,000 phases, so the start or end of a phase must not rewrite or decode all of them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kubefort.model.document import decode, encode
+from kubefort.model.operation import PhaseState
+from kubefort.model.phases import changed_positions, with_phases
+from kubefort_coordinator.core.state.records.documents import OperationRecord
+from kubefort_coordinator.core.state.store import Store
+from msgspec.structs import replace
+
+
+@dataclass
+class _Entry:
+    record: OperationRecord
+    changed: set[int] = field(default_factory=set)
+
+
+class Operations:
+    """All operations, in the order of their creation. Call `rolled_back` after a transaction has failed."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._entries: dict[str, _Entry] | None = None
+        self._written = False
+
+    def committed(self) -> None:
+        self._written = False
+
+    def rolled_back(self) -> None:
+        if self._written:
+            self._entries, self._written = None, False
+
+    def all(self) -> list[OperationRecord]:
+        return [entry.record for entry in self._loaded().values()]
+
+    def get(self, id: str) -> OperationRecord | None:
+        entry = self._loaded().get(id)
+        return None if entry is None else entry.record
+
+    def put(self, record: OperationRecord) -> bool:
+        """Write a record within a transaction, and return whether it has changed."""
+        id, entries = record.state.id, self._loaded()
+        entry = entries.get(id)
+        if entry is not None and _outline(entry.record) == _outline(record):
+            positions = changed_positions(entry.record.state.phases, record.state.phases)
+            for position in positions:
+                body, self._written = encode(record.state.phases[position]), True
+                decode(body, PhaseState, f"cannot store operation {id}")  # never store what cannot be read
+                self._store.put("phase", f"{id}/{position}", body)
+                entry.record = record
+                entry.changed.add(position)
+            return bool(positions)
+        body = encode(record)
+        stored = decode(body, OperationRecord, f"cannot store operation {id}")
+        self._written = True
+        self._delete_phases(id, entry)
+        self._store.put("operation", id, body)
+        entries[id] = _Entry(stored)
+        return True
+
+    def delete(self, id: str) -> bool:
+        """Delete a record within a transaction, and return whether it existed."""
+        self._written = True
+        self._delete_phases(id, self._loaded().pop(id, None))
+        return self._store.delete("operation", id)
+
+    def _delete_phases(self, id: str, entry: _Entry | None) -> None:
+        for position in entry.changed if entry else ():
+            self._store.delete("phase", f"{id}/{position}")
+
+    def _loaded(self) -> dict[str, _Entry]:
+        if self._entries is None:
+            phases: dict[str, dict[int, PhaseState]] = {}
+            for name, body in self._store.items("phase"):
+                id, _, position = name.rpartition("/")
+                phases.setdefault(id, {})[int(position)] = decode(body, PhaseState, f"record phase/{name}")
+            entries = {}
+            for id, body in self._store.items("operation"):
+                record = decode(body, OperationRecord, f"record operation/{id}")
+                own = phases.get(id, {})
+                state = with_phases(record.state, own.items())
+                entries[id] = _Entry(replace(record, state=state), {*own})
+            self._entries = entries
+        return self._entries
+
+
+def _outline(record: OperationRecord) -> tuple[OperationRecord, int]:
+    return replace(record, state=replace(record.state, phases=())), len(record.state.phases)

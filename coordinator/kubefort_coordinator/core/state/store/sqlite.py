@@ -1,0 +1,178 @@
+"""The SQLite store: one file in WAL mode, with every commit synced to disk."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.system import files
+from kubefort_coordinator.core.state.store.migrations import require_supported
+
+EVENT_LOG_BYTES, OWNER_BYTES = 2 << 20, 256 << 10
+"""The space for all events, and for those of one owner."""
+MIN_EVENT_BYTES = 512
+"""A smaller event counts as this much, which also limits the number of events."""
+TRIM_INTERVAL = 32
+"""The size of the whole log is checked after this many events."""
+
+_SCHEMA = """
+CREATE TABLE IF NOT EXISTS documents (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    kind TEXT NOT NULL,
+    name TEXT NOT NULL,
+    body BLOB NOT NULL,
+    UNIQUE (kind, name)
+);
+CREATE TABLE IF NOT EXISTS events (
+    number INTEGER PRIMARY KEY AUTOINCREMENT,
+    body BLOB NOT NULL,
+    owner TEXT NOT NULL,
+    size INTEGER NOT NULL
+);
+CREATE INDEX IF NOT EXISTS events_by_owner ON events (owner, number, size);
+"""
+
+
+def copy_database(path: Path) -> bytes:
+    """Return a consistent copy of the database, even while another process writes to it."""
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".backup-") as temporary:
+        copy = Path(temporary) / path.name
+        source, target = sqlite3.connect(path, timeout=30.0), sqlite3.connect(copy)
+        try:
+            source.backup(target)
+        except sqlite3.Error as error:
+            raise KubefortError(f"cannot copy {path}: {error}", "check whether the disk is full or damaged") from error
+        finally:
+            source.close()
+            target.close()
+        return copy.read_bytes()
+
+
+class SqliteStore:
+    """A `Store` in a SQLite file. Use it from one thread at a time. A write takes milliseconds, and is then durable.
+
+    Opening a store with a newer schema version raises Refused, and leaves the file as it is.
+    """
+
+    def __init__(self, path: Path) -> None:
+        files.make_directory(path.parent, 0o700)
+        try:
+            self._database = sqlite3.connect(path, isolation_level=None, timeout=10.0, check_same_thread=False)
+            if self._database.execute("SELECT 1 FROM sqlite_master WHERE name='documents'").fetchone():
+                require_supported(self)
+            self._database.execute("PRAGMA journal_mode=WAL")
+            self._database.execute("PRAGMA synchronous=FULL")
+            self._database.execute("PRAGMA temp_store=MEMORY")  # the service can write only to its state directory
+            self._database.executescript(_SCHEMA)
+        except KubefortError:
+            self._database.close()
+            raise
+        except (sqlite3.Error, UnicodeDecodeError) as error:  # the error text can quote a damaged schema
+            hint = "check that no other coordinator is running and that the disk is not full"
+            raise KubefortError(f"cannot open {path}: {error}", hint) from error
+        path.chmod(0o600)
+        files.sync_directory(path.parent)
+        self._depth = 0
+
+    @property
+    def is_durable(self) -> bool:
+        return True
+
+    async def durable(self) -> None:
+        pass
+
+    def _execute(self, statement: str, values: tuple[object, ...] = ()) -> sqlite3.Cursor:
+        try:
+            return self._database.execute(statement, values)
+        except (sqlite3.Error, UnicodeDecodeError) as error:
+            raise Unavailable(
+                f"cannot read or write the coordinator state: {error}",
+                "run `df /var/lib/kubefort` and `journalctl -k` to check whether the disk is full or damaged",
+            ) from error
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        if self._depth == 0:
+            self._execute("BEGIN IMMEDIATE")
+        self._depth += 1
+        try:
+            yield
+        except BaseException:
+            self._depth -= 1
+            if self._depth == 0 and self._database.in_transaction:
+                self._execute("ROLLBACK")
+            raise
+        self._depth -= 1
+        if self._depth == 0:
+            try:
+                self._execute("COMMIT")
+            except Unavailable:
+                if self._database.in_transaction:
+                    self._database.rollback()
+                raise
+
+    def get(self, kind: str, name: str) -> bytes | None:
+        row = self._execute("SELECT body FROM documents WHERE kind=? AND name=?", (kind, name)).fetchone()
+        return None if row is None else bytes(row[0])
+
+    def put(self, kind: str, name: str, body: bytes) -> None:
+        self._execute(
+            "INSERT INTO documents (kind, name, body) VALUES (?, ?, ?)"
+            " ON CONFLICT (kind, name) DO UPDATE SET body=excluded.body",
+            (kind, name, body),
+        )
+
+    def delete(self, kind: str, name: str) -> bool:
+        return self._execute("DELETE FROM documents WHERE kind=? AND name=?", (kind, name)).rowcount > 0
+
+    def items(self, kind: str) -> list[tuple[str, bytes]]:
+        rows = self._execute("SELECT name, body FROM documents WHERE kind=? ORDER BY number", (kind,))
+        return [(str(name), bytes(body)) for name, body in rows]
+
+    def add_event(self, body: bytes, owner: str = "") -> int:
+        with self.transaction():
+            row = owner, max(len(body), MIN_EVENT_BYTES), body
+            number = self._execute("INSERT INTO events (owner, size, body) VALUES (?, ?, ?)", row).lastrowid or 0
+            (used,) = self._execute("SELECT sum(size) FROM events WHERE owner=?", (owner,)).fetchone()
+            while used > OWNER_BYTES:
+                used -= self._drop_oldest_event(owner)
+            if number % TRIM_INTERVAL == 0:
+                self._trim_events()
+        return number
+
+    def _trim_events(self) -> None:
+        """Make the log fit, at the expense of the owners that use the most space. There may be thousands of owners."""
+        (excess,) = self._execute("SELECT sum(size) - ? FROM events", (EVENT_LOG_BYTES,)).fetchone()
+        if not excess or excess < 0:
+            return
+        query = "SELECT -sum(size), min(number), owner FROM events GROUP BY owner ORDER BY 1, 2 LIMIT ?"
+        largest = self._execute(query, (excess // MIN_EVENT_BYTES + 1,)).fetchall()  # sorted, and therefore a heap
+        while excess > 0:
+            size, first, owner = largest[0]
+            freed = self._drop_oldest_event(owner)
+            heapq.heapreplace(largest, (size + freed, first, owner))
+            excess -= freed
+
+    def _drop_oldest_event(self, owner: str) -> int:
+        """Delete the oldest event of an owner and return its size."""
+        oldest = "SELECT number, size FROM events WHERE owner=? ORDER BY number LIMIT 1"
+        number, size = self._execute(oldest, (owner,)).fetchone()
+        self._execute("DELETE FROM events WHERE number=?", (number,))
+        return int(size)
+
+    def events(self, after: int = 0) -> list[tuple[int, bytes]]:
+        rows = self._execute("SELECT number, body FROM events WHERE number > ? ORDER BY number", (after,))
+        return [(int(number), bytes(body)) for number, body in rows]
+
+    def checkpoint_and_close(self) -> None:
+        """Merge the WAL into the database file and close it. Raises Unavailable if another process has it open."""
+        with contextlib.closing(self):
+            self._execute("PRAGMA journal_mode=DELETE")
+
+    def close(self) -> None:
+        self._database.close()

@@ -1,1 +1,0 @@
-"""Prometheus metrics of the coordinator and of all hosts."""

@@ -1,0 +1,378 @@
+"""Install and uninstall an add-on's Helm release. Every step is safe to repeat after a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import hashlib
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from urllib.parse import quote
+
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model import addons, document
+from kubefort.model.addons import HELM, Addon, Chart
+from kubefort.model.cluster import Cluster
+from kubefort.model.document import Object
+from kubefort.system import paths
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.addons import content, helm, inventory, releases
+from kubefort_coordinator.features.addons.helm import Helm, HelmFailed
+from kubefort_coordinator.features.addons.inventory import MANAGED_BY_HELM, POLICY, SHIELDED
+from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef, Release
+from kubefort_coordinator.features.addons.releases import Revision
+from msgspec.structs import replace
+
+_DESCRIPTION = "Installed by Kubefort"
+_NO_RELEASE = "never"
+"""The `first_deployed` of a release that is gone although its objects may remain. No other release matches it."""
+
+
+def binary(coordinator: Coordinator, cluster: Cluster) -> Path:
+    """Return helm from the cluster's bundle, or else from another one. Raises Refused if there is none."""
+    if found := _from_bundles(coordinator, cluster, "binary", HELM):
+        found.chmod(0o700)
+        return found
+    raise Refused(
+        f"cannot install or remove charts: the bundle for {cluster.kubernetes_version} has no helm binary",
+        f"to add helm and change no other file, run `kfctl bundle create --base {_stored(cluster)} --output-dir DIR`, "
+        "then `kfctl bundle add DIR`",
+    )
+
+
+def require_installable(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> None:
+    """Raise Refused if a chart lacks helm, or would be downloaded although the cluster accepts only signed bundles."""
+    if (chart := addon.chart) is None:
+        return
+    binary(coordinator, cluster)
+    is_stored = chart.path or content.record_of(coordinator, addon).chart[0] == chart.artifact_name
+    if cluster.trusted_keys and not is_stored and not _from_bundles(coordinator, cluster, "chart", chart.artifact_name):
+        raise Refused(
+            f"cannot download the chart {chart.name} {chart.version}: trustedKeys is set, and no signed bundle has it",
+            f"run `kfctl bundle create --config cluster.yaml --base DIR` with a copy of {_stored(cluster)}, then "
+            "`kfctl bundle sign` and `kfctl bundle add`; or download the chart yourself, and set its path",
+        )
+
+
+def _stored(cluster: Cluster) -> Path:
+    return paths.COORDINATOR / "bundles" / cluster.kubernetes_version
+
+
+def _from_bundles(coordinator: Coordinator, cluster: Cluster, kind: str, name: str) -> Path | None:
+    bundles = coordinator.bundles
+    for manifest in sorted(bundles.all(), key=lambda each: each.kubernetes_version != cluster.kubernetes_version):
+        for line in (each for each in manifest.artifacts if (each.kind, each.name) == (kind, name)):
+            with contextlib.suppress(Refused):
+                bundles.require_signed(manifest.kubernetes_version, cluster.trusted_keys)
+                return bundles.path(manifest.kubernetes_version, line)
+    return None
+
+
+async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
+    """Return an add-on's chart: the stored one, or else one from a bundle, or else from its repository."""
+    chart, record = addon.chart, content.record_of(coordinator, addon)
+    assert chart is not None
+    if chart.path or record.chart[0] == chart.artifact_name:
+        return content.stored(coordinator, chart.path or record.chart[1])
+    cluster = coordinator.records.require_cluster().cluster
+    require_installable(coordinator, cluster, addon)
+    if found := _from_bundles(coordinator, cluster, "chart", chart.artifact_name):
+        return _read(found, chart)
+    with helm.session(binary(coordinator, cluster), coordinator.directory) as session:
+        try:
+            return _read(await session.pull(chart, _proxy(coordinator, cluster)), chart)
+        except HelmFailed as error:
+            raise KubefortError(
+                f"no bundle has the chart {chart.name} {chart.version}, and the download failed: {error.message}",
+                "check the name and version; in an air gap, run `kfctl bundle create --config cluster.yaml --base "
+                f"DIR` with a copy of {_stored(cluster)}, and `kfctl bundle add`; then re-run the command",
+            ) from error
+
+
+def _read(archive: Path, chart: Chart) -> bytes:
+    if archive.stat().st_size > addons.MAX_BYTES:
+        raise KubefortError(f"the chart {chart.name} is larger than {addons.MAX_BYTES} bytes")
+    return archive.read_bytes()
+
+
+def _proxy(coordinator: Coordinator, cluster: Cluster) -> dict[str, str]:
+    if (proxy := cluster.proxy) is None:
+        return {}
+    login = ""
+    if proxy.username:
+        password = content.stored(coordinator, proxy.password_file).rstrip(b"\r\n")
+        login = f"{quote(proxy.username, safe='')}:{quote(password, safe='')}@"
+    urls = {"HTTP_PROXY": proxy.http_proxy, "HTTPS_PROXY": proxy.https_proxy}
+    found = {name: url.replace("://", f"://{login}", 1) for name, url in urls.items()}
+    return found | {"NO_PROXY": ",".join(proxy.no_proxy)}
+
+
+async def install(coordinator: Coordinator, addon: Addon) -> None:
+    """Install or upgrade the release. Raises Refused if someone else installed it, and HelmFailed.
+
+    If the release already has this content, helm does not run: it would run hooks, and may generate new passwords.
+    """
+    assert addon.chart is not None
+    api, records, chart = coordinator.kubernetes(), coordinator.records, await archive(coordinator, addon)
+    record = content.record_of(coordinator, addon)
+    if not addon.chart.path:
+        records.put_addon(
+            record := replace(record, chart=(addon.chart.artifact_name, coordinator.pki.store_file(chart)))
+        )
+    history = await own_history(api, record)
+    is_unchanged = await is_current(coordinator, api, addon, history)
+    if not is_unchanged:
+        await _upgrade(coordinator, api, addon, await _observed(api, record, history), history, chart)
+        history, record = (
+            await releases.history(api, record.namespace, record.name),
+            content.record_of(coordinator, addon),
+        )
+    record = await _observed(api, record, history)
+    await _unshield_kept(api, record, history[-1])
+    record = replace(record, release=record.release and replace(record.release, revision=history[-1].uid))
+    records.put_addon(record)
+    if is_unchanged:
+        await recreate(api, record, await inventory.missing(api, record))
+
+
+async def own_history(api: KubernetesClient, record: AddonRecord) -> list[Revision]:
+    """Return the revisions of an add-on's release. Raises Refused if someone else installed it, or is changing it."""
+    history = await releases.history(api, record.namespace, record.name)
+    if history and not await is_own(api, record, history[-1]):
+        raise Refused(
+            f"the Helm release {record.key} exists, and Kubefort did not install it",
+            "remove the add-on from cluster.yaml, or uninstall the release with helm",
+        )
+    if history and history[-1].status.startswith("pending-") and record.release and record.release.revision:
+        raise Refused(
+            f"someone else is changing the Helm release {record.key}: its status is {history[-1].status}",
+            f"wait until helm has ended; if it was killed, run `kubectl -n {record.namespace} delete secret "
+            f"{history[-1].secret}`; then run `kfctl apply -f cluster.yaml`",
+        )
+    return history
+
+
+async def is_current(
+    coordinator: Coordinator, api: KubernetesClient, addon: Addon, history: Sequence[Revision]
+) -> bool:
+    """Return whether the latest revision is deployed, and was made from the add-on's chart and values."""
+    if not history or history[-1].status != "deployed":
+        return False
+    return (await releases.content(api, history[-1])).info.description == _description(coordinator, addon)
+
+
+def _description(coordinator: Coordinator, addon: Addon) -> str:
+    inputs = document.encode((content.digest(addon), content.used_variables(coordinator, addon)))
+    return f"{_DESCRIPTION} ({hashlib.sha256(inputs).hexdigest()[:16]})"
+
+
+def is_upgrade(history: Sequence[Revision]) -> bool:
+    """Return whether a release with these revisions is upgraded. Otherwise it is installed from the start."""
+    was_deployed = any(each.status in ("deployed", "superseded") for each in history)
+    return was_deployed and history[-1].status not in ("uninstalling", "uninstalled")
+
+
+async def _upgrade(
+    coordinator: Coordinator,
+    api: KubernetesClient,
+    addon: Addon,
+    record: AddonRecord,
+    history: list[Revision],
+    chart: bytes,
+) -> None:
+    rendered: list[tuple[str, Object]] = []
+    with contextlib.suppress(HelmFailed):  # the upgrade reports the error, unless the chart only needs the cluster
+        rendered = await render(coordinator, api, addon, chart, await api.api_versions(), upgrade=is_upgrade(history))
+    objects = [each for _, each in rendered if not content.hook_events(each)]
+    replaced = await replacements(coordinator, api, record, objects)
+    # A pending revision makes helm refuse.
+    unwanted = [each for each in history if each.status.startswith("pending-")] if is_upgrade(history) else history
+    known = record.release.first_deployed if record.release and unwanted != history else ""
+    record = replace(record, release=Release(known))
+    coordinator.records.put_addon(record)
+    for revision in unwanted:  # the objects stay, and helm adopts them because they name this release
+        await api.delete("Secret", revision.secret, revision.namespace)
+    await _prepare(coordinator, api, record, [ref for _, ref in await _located(api, record, objects)])
+    for ref, uid in replaced.items():
+        await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, uid)
+    has_new_kinds = len(await _located(api, record, [each for _, each in rendered])) < len(rendered)
+    server = api.server
+    try:
+        with _session(coordinator, api, addon.timeout_seconds) as session:
+            session.load(chart, list(content.texts(coordinator, addon)))
+            await coordinator.records.store.durable()
+            await session.upgrade(
+                record.name, record.namespace, addon.timeout_seconds, _description(coordinator, addon)
+            )
+    except HelmFailed as error:
+        history = await releases.history(api, record.namespace, record.name)
+        coordinator.records.put_addon(await _observed(api, record, history))
+        if api.server != server:
+            raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
+        if has_new_kinds and not history:  # Helm 4 does not wait for the CRDs that it has just created (helm#32671)
+            raise NotServed(error.message) from error
+        raise
+
+
+async def render(
+    coordinator: Coordinator, api: KubernetesClient, addon: Addon, chart: bytes, apis: Sequence[str], *, upgrade: bool
+) -> list[tuple[str, Object]]:
+    """Return the chart's objects and hooks as `releases.documents` does. Changes nothing. Raises HelmFailed."""
+    with helm.session(binary(coordinator, coordinator.records.require_cluster().cluster), coordinator.directory) as run:
+        run.load(chart, list(content.texts(coordinator, addon)))
+        return await _parse(await run.template(addon.name, addon.namespace, await api.version(), apis, upgrade=upgrade))
+
+
+async def replacements(
+    coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]
+) -> dict[ObjectRef, str]:
+    """Return the Jobs and Pods that must be deleted and created again, with their UIDs. See `inventory.must_replace`.
+
+    Other kinds are left to helm: it patches them in a way that a dry run of an apply does not predict.
+    """
+    found = {}
+    for each, ref in await _located(api, record, [each for each in objects if each["kind"] in inventory.TRANSIENT]):
+        if await inventory.metadata(api, ref):
+            wanted, manager = inventory.with_annotations(each, ref, {}), inventory.field_manager(record.name)
+            if uid := await inventory.must_replace(coordinator.records, api, ref, wanted, manager):
+                found[ref] = uid
+    return found
+
+
+async def recreate(api: KubernetesClient, record: AddonRecord, missing: Collection[ObjectRef]) -> None:
+    """Create these objects as the stored release has them, unless they exist by now. helm does not run."""
+    history = await releases.history(api, record.namespace, record.name) if missing else []
+    if not history or record.release is None or history[-1].uid != record.release.revision:
+        return
+    for text, ref in await _refs(api, record, (await releases.content(api, history[-1])).manifest):
+        for each in releases.objects(text) if ref in missing else ():
+            if (each["kind"], each["metadata"]["name"]) == (ref.kind, ref.name):
+                wanted = inventory.with_annotations(each, ref, inventory.release_marks(record))
+                wanted["metadata"]["labels"] = (wanted["metadata"].get("labels") or {}) | MANAGED_BY_HELM
+                await api.create_if_missing(wanted)
+
+
+async def _unshield_kept(api: KubernetesClient, record: AddonRecord, latest: Revision) -> None:
+    """Remove SHIELDED from the objects that the chart itself keeps."""
+    manifest = (await releases.content(api, latest)).manifest
+    objects = [each for _, each in await _parse(manifest)] if POLICY in manifest else []
+    kept = [each for each in objects if inventory.annotations_of(each["metadata"]).get(POLICY) == "keep"]
+    for _, ref in await _located(api, record, kept):
+        if SHIELDED in inventory.annotations_of(await inventory.metadata(api, ref)):
+            await inventory.annotate(api, ref, {SHIELDED: None})
+
+
+async def is_own(api: KubernetesClient, record: AddonRecord, latest: Revision) -> bool:
+    """Return whether the release that ends with this revision is the add-on's."""
+    info = (await releases.content(api, latest)).info
+    # "" means that helm was interrupted. Had it succeeded, the revision would have the description.
+    known = (info.first_deployed,) if latest.status == "deployed" else ("", info.first_deployed)
+    is_recorded = record.release is not None and record.release.first_deployed in known
+    return is_recorded or info.description.startswith(_DESCRIPTION)
+
+
+async def _observed(api: KubernetesClient, record: AddonRecord, history: Sequence[Revision]) -> AddonRecord:
+    """Return the record with the objects of the latest revision, whether or not it succeeded."""
+    if not history:
+        return replace(record, release=Release(_NO_RELEASE) if record.objects or record.stale else None)
+    latest = await releases.content(api, history[-1])
+    objects = [ref for _, ref in await _refs(api, record, latest.manifest)]
+    release = replace(record.release or Release(), first_deployed=latest.info.first_deployed)
+    return replace(inventory.with_objects(record, objects), release=release)
+
+
+async def _parse(manifest: str) -> list[tuple[str, Object]]:
+    found = []
+    for each in releases.documents(manifest):
+        await asyncio.sleep(0)  # a large chart takes seconds to parse
+        found.append(each)
+    return found
+
+
+async def _located(
+    api: KubernetesClient, record: AddonRecord, objects: Sequence[Object]
+) -> list[tuple[Object, ObjectRef]]:
+    """Return each object whose kind exists, with its reference."""
+    found = []
+    for each in objects:
+        with contextlib.suppress(NotServed):
+            namespace = await inventory.locate(api, each, record.namespace)
+            found.append((each, inventory.ref_of(record.name, each, namespace)))
+    return found
+
+
+async def _refs(api: KubernetesClient, record: AddonRecord, manifest: str) -> list[tuple[str, ObjectRef]]:
+    """Return the text and the reference of each object of a manifest whose kind exists."""
+    return [(text, ref) for text, each in await _parse(manifest) for _, ref in await _located(api, record, [each])]
+
+
+async def _prepare(
+    coordinator: Coordinator, api: KubernetesClient, record: AddonRecord, refs: Sequence[ObjectRef]
+) -> None:
+    """Create the namespace, take over objects that move here, and keep helm from deleting any. Pruning does that."""
+    rendered = {ref.identity: ref for ref in refs}
+    namespace: Object = {"name": record.namespace}
+    if ("", "Namespace", "", record.namespace) in rendered:
+        namespace |= {"annotations": inventory.release_marks(record), "labels": MANAGED_BY_HELM}
+    await api.create_if_missing({"apiVersion": "v1", "kind": "Namespace", "metadata": namespace})
+    others = (each for each in coordinator.records.addons() if each.key != record.key)
+    moving = {ref.identity for each in others for ref in (*each.objects, *each.stale)}
+    for ref in (ref for identity, ref in rendered.items() if identity in moving):
+        if (live := await inventory.metadata(api, ref)) and inventory.is_ours(coordinator.records, live):
+            await inventory.mark_release(api, ref, record)
+    for ref in (*record.objects, *record.stale):
+        if inventory.holds_data(ref) or ref.network or ref.identity not in rendered:
+            live = await inventory.metadata(api, ref)
+            if live and inventory.annotations_of(live).get(POLICY) != "keep":
+                await inventory.annotate(api, ref, {POLICY: "keep", SHIELDED: "true"})
+
+
+async def refreshed(api: KubernetesClient, record: AddonRecord) -> AddonRecord:
+    """Return a record with the objects that its release has now, or without a release if that is someone else's."""
+    history = await releases.history(api, record.namespace, record.name) if record.release else []
+    if history and not await is_own(api, record, history[-1]):
+        return replace(record, release=None)
+    return await _observed(api, record, history) if history else record
+
+
+async def delete_hooks(api: KubernetesClient, record: AddonRecord) -> list[str]:
+    """Describe the hooks that `helm uninstall` would run, such as "pre-delete hook Job erase"."""
+    history = await releases.history(api, record.namespace, record.name) if record.release else []
+    hooks = (await releases.content(api, history[-1])).hooks or () if history else ()
+    return [
+        f"{event} hook {each.kind} {each.name}"
+        for event in ("pre-delete", "post-delete")
+        for each in hooks
+        if event in (each.events or ())
+    ]
+
+
+async def uninstall(
+    coordinator: Coordinator, record: AddonRecord, doomed: Collection[ObjectRef], *, hooks: bool
+) -> None:
+    """Uninstall the release, which deletes only `doomed`. Raises HelmFailed."""
+    api = coordinator.kubernetes()
+    history = await releases.history(api, record.namespace, record.name) if record.release else []
+    if not history:
+        return
+    listed = await _refs(api, record, (await releases.content(api, history[-1])).manifest)
+    kept = {text for text, ref in listed if ref not in doomed}
+    manifest = "".join(dict.fromkeys(f"---\n{text}\n" for text, _ in listed if text not in kept))
+    async with releases.uninstalling(api, history[-1], manifest):
+        with _session(coordinator, api, 2 * record.timeout_seconds) as session:
+            await coordinator.records.store.durable()
+            await session.uninstall(record.name, record.namespace, record.timeout_seconds, hooks=hooks)
+
+
+@contextlib.contextmanager
+def _session(coordinator: Coordinator, api: KubernetesClient, seconds: float) -> Iterator[Helm]:
+    """Yield helm with a certificate that expires soon after `seconds`, for the server that `api` last reached."""
+    lifetime = datetime.timedelta(seconds=seconds + 900)
+    credentials = coordinator.credentials.temporary_admin(lifetime)
+    with helm.session(
+        binary(coordinator, coordinator.records.require_cluster().cluster), coordinator.directory
+    ) as found:
+        found.connect(api.server, *credentials)
+        yield found

@@ -1,0 +1,131 @@
+"""The operations that change the add-ons to a new list, and that recreate their deleted objects."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kubefort.config.addons import problems
+from kubefort.errors import InvalidInput
+from kubefort.model.addons import Addon, AddonArguments
+from kubefort.model.cluster import Cluster
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.phases.objects import PutBackObjects
+from kubefort_coordinator.features.addons import charts, content, drift, preview
+from kubefort_coordinator.features.addons.phases import PruneAddons, RepairAddon, install_phases
+from kubefort_coordinator.features.addons.prune import require_network_kept
+from kubefort_coordinator.features.addons.records import ObjectRef
+from msgspec.structs import replace
+
+_FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
+
+
+def changes(
+    coordinator: Coordinator, new: Cluster, missing: Sequence[ObjectRef] = ()
+) -> tuple[list[str], AddonArguments]:
+    """Return the differences between the installed add-ons and those of `new`, and the arguments that remove them.
+
+    `missing` are those of Kubefort's own objects that are to be put back.
+    """
+    before = coordinator.records.require_cluster().cluster.all_addons
+    old, lines, install = {each.name: each for each in before}, [], []
+    for addon in new.all_addons:
+        change = _change(old.get(addon.name), addon) or drift.pending(coordinator, addon)
+        if change:
+            install.append(addon.name)
+        elif old[addon.name] != addon:
+            change = "change wait, timeoutSeconds or images"
+        lines += [f"addons.{addon.name}: {change}"] if change else []
+    names, gone = [each.name for each in new.all_addons], content.removed(coordinator, new.all_addons)
+    remove = tuple(name for name in dict.fromkeys((*(each.name for each in gone), *[*old][::-1])) if name not in names)
+    lines += [f"addons.{name}: remove" for name in remove]
+    lines += [f"addons.{each.name}: remove its earlier installation" for each in gone if each.name in names]
+    if [name for name in old if name in names] != [name for name in names if name in old]:
+        lines.append(f"addons: change the order to {', '.join(names)}")
+    lines += [f"{ref}: put back" for ref in missing]
+    return lines, AddonArguments(new.addons, new.pod_network_manifests, tuple(install), remove, core=bool(missing))
+
+
+def _change(old: Addon | None, new: Addon) -> str:
+    """Describe a change without any of the values."""
+    if old is None:
+        return f"install {new.source}"
+    parts = [word for name, word in _FIELDS.items() if getattr(old, name) != getattr(new, name)]
+    return (f"change {', '.join(parts)}" if parts else "") + (
+        f" ({old.source} -> {new.source})" if old.source != new.source else ""
+    )
+
+
+def _cluster(arguments: AddonArguments, coordinator: Coordinator) -> Cluster:
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    return replace(cluster, addons=arguments.addons, pod_network_manifests=arguments.pod_network_manifests)
+
+
+async def _details(arguments: AddonArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return tuple(await preview.lines(coordinator, _cluster(arguments, coordinator), arguments))
+
+
+def _check(arguments: AddonArguments, coordinator: Coordinator) -> None:
+    cluster = _cluster(arguments, coordinator)
+    if found := list(problems(cluster)):
+        raise InvalidInput("; ".join(map(str, found)), "fix cluster.yaml and check it with `kfctl config validate`")
+    for addon in (each for each in cluster.all_addons if each.name in arguments.install):
+        charts.require_installable(coordinator, cluster, addon)
+    if releases := [each.name for each in content.removed(coordinator, cluster.all_addons) if each.release]:
+        charts.binary(coordinator, cluster)
+        for name in (each for each in arguments.skip_delete_hooks if each not in releases):
+            raise InvalidInput(
+                f"cannot skip the delete hooks of {name}: the file removes no chart with that name",
+                f"pass --skip-delete-hooks with one of: {', '.join(releases)}",
+            )
+    if not arguments.remove_pod_network and not arguments.install:  # otherwise the pod network may only be moving
+        require_network_kept(coordinator, cluster.all_addons)
+
+
+def _begin(arguments: AddonArguments, coordinator: Coordinator) -> None:
+    cluster = _cluster(arguments, coordinator)
+    stored_files.require(coordinator, cluster)
+    for position, addon in enumerate(cluster.all_addons):
+        record = replace(content.record_of(coordinator, addon), timeout_seconds=addon.timeout_seconds)
+        coordinator.records.put_addon(replace(record, position=position, ready=record.ready or not addon.wait))
+    coordinator.publisher.update_cluster(cluster=cluster)
+
+
+def _phases(arguments: AddonArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    installed = (each for each in _cluster(arguments, coordinator).all_addons if each.name in arguments.install)
+    prune = PruneAddons(
+        removed=arguments.remove,
+        remove_pod_network=arguments.remove_pod_network,
+        skip_delete_hooks=arguments.skip_delete_hooks,
+    )
+    return (*([PutBackObjects(permissions=True)] if arguments.core else []), *install_phases(installed), prune)
+
+
+def _names(arguments: AddonArguments) -> str:
+    return ", ".join((*(["built-in objects"] if arguments.core else []), *arguments.install, *arguments.remove))
+
+
+OPERATION_TYPE = OperationType(
+    name="addons",
+    arguments=AddonArguments,
+    title=lambda arguments: f"Change add-ons: {_names(arguments) or 'settings'}",
+    hosts=lambda _: (),
+    phases=_phases,
+    check=_check,
+    begin=_begin,
+    details=_details,
+)
+
+REPAIR = OperationType(
+    name=drift.REPAIR,
+    arguments=AddonArguments,
+    title=lambda arguments: f"Repair add-ons: {_names(arguments)}",
+    hosts=lambda _: (),
+    phases=lambda arguments, _: (
+        *([PutBackObjects()] if arguments.core else []),
+        *(RepairAddon(addon=name) for name in arguments.install),
+    ),
+    preemptible=lambda running, coordinator: True,
+)

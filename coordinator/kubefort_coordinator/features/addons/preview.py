@@ -1,0 +1,115 @@
+"""List the hooks and the deletions of a change of the add-ons, for `kfctl plan`. Nothing is changed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from kubefort.errors import KubefortError
+from kubefort.model.addons import Addon, AddonArguments, api_versions_of
+from kubefort.model.cluster import Cluster
+from kubefort.model.document import Object
+from kubefort.system.retry import within
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.addons import charts, content, drift, manifests, prune, releases
+from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef
+
+TIMEOUT_S = 60.0
+_CRD = "CustomResourceDefinition"
+
+
+async def lines(coordinator: Coordinator, cluster: Cluster, arguments: AddonArguments) -> list[str]:
+    """Return what changing to the add-ons of `cluster` does, in order. A line says so if something is unknown."""
+    preview = _Preview(coordinator, coordinator.kubernetes(), arguments)
+    try:
+        await within(TIMEOUT_S, preview.run(cluster))
+    except KubefortError as error:
+        preview.lines.append(f"addons: further hooks and deletions are unknown: {error.message}")
+    except TimeoutError:
+        preview.lines.append(f"addons: further hooks and deletions are unknown: timed out after {TIMEOUT_S:.0f} s")
+    return preview.lines
+
+
+def _name(found: Object) -> str:
+    return f"{found['kind']} {found['metadata']['name']}"
+
+
+@dataclass
+class _Preview:
+    """`objects` has each listed add-on's objects by its key, and `apis` the API versions that their CRDs define."""
+
+    coordinator: Coordinator
+    api: KubernetesClient
+    arguments: AddonArguments
+    lines: list[str] = field(default_factory=list)
+    objects: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
+    apis: list[str] = field(default_factory=list)
+
+    async def run(self, cluster: Cluster) -> None:
+        listed = [content.record_of(self.coordinator, each) for each in cluster.all_addons]
+        for addon, record in zip(cluster.all_addons, listed, strict=True):
+            try:
+                if not await self._install(addon, record):
+                    self.objects[record.key] = {ref.identity for ref in record.objects}
+            except KubefortError as error:
+                why = content.without_secrets(self.coordinator, addon, error.message)
+                raise KubefortError(f"add-on {addon.name}: {why}") from None
+        claims = {identity: record for record in listed for identity in self.objects[record.key]}
+        for record in content.removed(self.coordinator, cluster.all_addons):
+            await self._prune(await charts.refreshed(self.api, record), claims, is_removed=True)
+        for record in reversed(listed):
+            await self._prune(record, claims, is_removed=False)
+
+    async def _install(self, addon: Addon, record: AddonRecord) -> bool:
+        """Note what an installation does. Return False if the add-on keeps its objects."""
+        coordinator, api = self.coordinator, self.api
+        if addon.name not in self.arguments.install or await drift.only_missing(coordinator, api, addon) is not None:
+            return False
+        if addon.chart is None:
+            for each in content.objects(coordinator, addon):
+                self._claim(addon, record, each)
+            skipped = content.objects(coordinator, addon, skipped=True)
+            self._note(record, "skip the Helm hook", map(_name, skipped))
+            self._note(record, "delete and recreate", await manifests.replacements(coordinator, api, addon))
+            return True
+        history = await charts.own_history(api, record)
+        if await charts.is_current(coordinator, api, addon, history):
+            return False
+        chart, upgrade = await charts.archive(coordinator, addon), charts.is_upgrade(history)
+        apis = [*await api.api_versions(), *self.apis]
+        rendered = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
+        for event in ("pre-upgrade", "post-upgrade") if upgrade else ("pre-install", "post-install"):
+            hooks = (each for _, each in rendered if event in content.hook_events(each))
+            self._note(record, f"run the {event} hook", map(_name, hooks))
+        objects = [(text, each) for text, each in rendered if not content.hook_events(each)]
+        for text, each in objects:
+            await asyncio.sleep(0)
+            self._claim(addon, record, releases.objects(text)[0] if each["kind"] == _CRD else each)
+        replaced = await charts.replacements(coordinator, api, record, [each for _, each in objects])
+        self._note(record, "delete and recreate", replaced)
+        return True
+
+    def _claim(self, addon: Addon, record: AddonRecord, found: Object) -> None:
+        self.apis += api_versions_of(found)
+        for namespace in ("", str(found["metadata"].get("namespace") or addon.namespace)):  # its kind may not exist yet
+            ref = ObjectRef(found["apiVersion"], found["kind"], found["metadata"]["name"], namespace)
+            self.objects[record.key].add(ref.identity)
+
+    async def _prune(self, record: AddonRecord, claims: prune.Claims, *, is_removed: bool) -> None:
+        refs = [ref for ref in (*record.stale, *record.objects) if ref.identity not in self.objects[record.key]]
+        verdict = await prune.judge(self.coordinator, self.api, record, refs, claims)
+        skipped = prune.why_no_hooks(verdict, record.name in self.arguments.skip_delete_hooks)
+        for hook in await charts.delete_hooks(self.api, record) if is_removed else ():
+            self._note(
+                record, "skip the" if skipped else "run the", [f"{hook}, because {skipped}" if skipped else hook]
+            )
+        for ref in (each for each in verdict.moved if each.identity in claims):
+            self._note(record, "hand over", [f"{ref} to {claims[ref.identity].name}"])
+        self._note(record, "keep", verdict.kept)
+        self._note(record, "delete", reversed(verdict.doomed))
+
+    def _note(self, record: AddonRecord, verb: str, subjects: Iterable[object]) -> None:
+        self.lines += [f"addons.{record.name}: {verb} {each}" for each in subjects]

@@ -1,0 +1,125 @@
+"""Read and edit Helm's records: one Secret per revision, with the release as JSON, compressed and in base64."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import gzip
+import re
+import zlib
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+
+import msgspec
+from kubefort.errors import KubefortError
+from kubefort.model.document import Object
+from kubefort.system.retry import within
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+
+_MAX_BYTES = 64 << 20
+_PUT_BACK_S = 3.0
+"""How long an abort or a shutdown waits for a revision to be put back."""
+_HEADER = re.compile(r"""^["']?(?:apiVersion|kind|metadata)["']?\s*:.*(?:\n(?:[ \t#].*)?$)*""", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Revision:
+    """A revision of a release. `status` is Helm's, such as "deployed", "failed" or "pending-upgrade"."""
+
+    namespace: str
+    secret: str
+    uid: str
+    status: str
+
+
+class Info(msgspec.Struct):
+    first_deployed: str = ""
+    description: str = ""
+
+
+class Hook(msgspec.Struct):
+    """A hook, and the events at which Helm creates it, such as "pre-delete"."""
+
+    kind: str = ""
+    name: str = ""
+    events: list[str] | None = None
+
+
+class Content(msgspec.Struct):
+    """The parts of a revision that Kubefort reads."""
+
+    info: Info
+    manifest: str = ""
+    hooks: list[Hook] | None = None
+
+
+async def history(api: KubernetesClient, namespace: str, name: str) -> list[Revision]:
+    """Return the revisions of a release, oldest first."""
+    found = await api.list_metadata("Secret", namespace, f"owner=helm,name={name}")
+    found.sort(key=lambda each: (len(each["name"]), each["name"]))  # the names end with the revision's number
+    return [Revision(namespace, each["name"], each["uid"], each["labels"].get("status", "")) for each in found]
+
+
+async def content(api: KubernetesClient, revision: Revision) -> Content:
+    """Return a revision's content. Raises KubefortError if its Secret holds none."""
+    try:
+        return msgspec.json.decode(await _read(api, revision), type=Content)
+    except (KeyError, ValueError, zlib.error, msgspec.DecodeError) as error:
+        name = f"{revision.namespace}/{revision.secret}"
+        raise KubefortError(f"the Secret {name} is not a valid Helm release", "delete the Secret") from error
+
+
+@contextlib.asynccontextmanager
+async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str) -> AsyncIterator[None]:
+    """Replace a revision's manifest, which lists what `helm uninstall` deletes.
+
+    If the block fails or is cancelled, put the revision back as it was. Helm leaves it "uninstalling", which cannot be
+    upgraded, only installed again.
+    """
+
+    async def write(release: bytes) -> None:
+        packed = base64.b64encode(await asyncio.to_thread(gzip.compress, release)).decode()
+        patch = {"metadata": {"labels": {"status": revision.status}}, "stringData": {"release": packed}}
+        await api.patch("Secret", revision.secret, patch, revision.namespace)
+
+    async def put_back() -> None:
+        if await api.metadata("Secret", revision.secret, revision.namespace):
+            await write(original)
+
+    original = await _read(api, revision)
+    fields = msgspec.json.decode(original, type=dict[str, msgspec.Raw])
+    try:
+        await write(msgspec.json.encode({**fields, "manifest": manifest}))
+        yield
+    except KubefortError:
+        await put_back()
+        raise
+    except asyncio.CancelledError:
+        with contextlib.suppress(KubefortError, TimeoutError):
+            await within(_PUT_BACK_S, put_back())
+        raise
+
+
+async def _read(api: KubernetesClient, revision: Revision) -> bytes:
+    secret = await api.get("Secret", revision.secret, revision.namespace) or {}
+    packed = base64.b64decode(base64.b64decode(secret["data"]["release"]))
+    return await asyncio.to_thread(zlib.decompressobj(wbits=31).decompress, packed, _MAX_BYTES)
+
+
+def objects(text: str) -> list[Object]:
+    """Return the complete objects in the text of a document. Raises InvalidInput."""
+    from kubefort.config import manifests  # the YAML parser takes no memory until a chart is installed
+
+    return manifests.objects(text, "the manifest")
+
+
+def documents(manifest: str) -> Iterator[tuple[str, Object]]:
+    """Yield each object of a manifest, with the text of its document. Of a CRD, only the header is parsed."""
+    for text in re.split(r"^---[ \t]*$", manifest, flags=re.MULTILINE):
+        is_large = re.search(r"^kind: CustomResourceDefinition$", text, re.MULTILINE)
+        try:
+            found = objects("\n".join(_HEADER.findall(text)) if is_large else text)
+        except KubefortError:  # it has only comments, or no name
+            continue
+        yield from ((text, each) for each in found)

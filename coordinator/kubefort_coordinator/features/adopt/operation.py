@@ -1,0 +1,232 @@
+"""The adopt operation: take over a kubeadm cluster, keeping its CAs, etcd data and running pods."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.config.node_settings import change_errors, host_errors
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm import adopted
+from kubefort.kubeadm.documents import combined
+from kubefort.kubeadm.kubelet import for_host
+from kubefort.model import reasons
+from kubefort.model.cluster import CONTROL_PLANE, HostKubelet
+from kubefort.model.operation import AdoptArguments
+from kubefort.model.spec import Artifact, EtcdMembership
+from kubefort.model.status import KubeletFiles
+from kubefort.system.paths import PKI
+from kubefort_coordinator.core.checks import health_gates
+from kubefort_coordinator.core.checks.etcd_members import peer_url
+from kubefort_coordinator.core.checks.host_health import stable
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.operations import bootstrap
+from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
+from kubefort_coordinator.core.phases.nodes import CompleteBootstrap
+from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
+from kubefort_coordinator.features.backups.phases import SaveSnapshot
+from msgspec.structs import replace
+
+POLL_INTERVAL_S = 0.5
+
+INDEFINITE_PAUSE_S = 3650 * 86400.0
+"""Hosts stay paused until the operator confirms the plan, however long that takes."""
+
+
+@dataclass(frozen=True)
+class KeepKubeletSettings(Phase):
+    """Record how each host's config.yaml differs from the cluster's KubeletConfiguration `common`, and its flags.
+
+    A host that was taken over earlier no longer has kubeadm's files, and keeps what was recorded then.
+    """
+
+    hosts: tuple[str, ...] = ()
+    common: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "keep-kubelet-settings"
+
+    @property
+    def title(self) -> str:
+        return "Read the kubelet settings of each host"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        found = {}
+        for name in self.hosts:
+            host, status = coordinator.records.require_host(name), coordinator.sessions.session(name).status
+            if status is None or status.observed_generation < coordinator.publisher.spec(name).generation:
+                return Wait(f"{name} to report its kubelet settings")
+            if status.kubelet is not None and not host.joined:
+                found[name] = self._own(coordinator, host, status.kubelet)
+        with coordinator.publisher.transaction():
+            for name, own in found.items():
+                coordinator.publisher.update_host(name, kubelet=own)
+        kept = {name: {**own.fields, **{f"--{k}": v for k, v in own.flags.items()}} for name, own in found.items()}
+        return Done(
+            "\n".join(f"{name} keeps its own kubelet settings: {json.dumps(own)}" for name, own in kept.items() if own)
+        )
+
+    def _own(self, coordinator: Coordinator, host: HostRecord, files: KubeletFiles) -> HostKubelet:
+        """Return the host's settings, overridden by its entry. Raises Refused if they cannot be kept."""
+        record, hint = coordinator.records.require_cluster(), "change the host's kubelet, then re-run `kfctl adopt`"
+        common = adopted.kubelet_fields(self.common)
+        try:
+            own = adopted.host_kubelet(common, files, host.address)
+        except InvalidInput as error:
+            raise Refused(f"cannot adopt {host.name}: {error.message}", hint) from error
+        running = for_host(replace(record.cluster, kubelet=common), own)
+        if entry := record.entry(host.name):
+            own = HostKubelet(combined(own.fields, entry.kubelet), {**own.flags, **entry.kubelet_extra_args})
+        errors = host_errors(record.cluster, host.role, own) or [
+            *change_errors(running, for_host(record.cluster, own), host.address)
+        ]
+        if errors:
+            raise Refused(f"cannot adopt {host.name}: {'; '.join(errors)}", hint)
+        return own
+
+
+@dataclass(frozen=True)
+class MarkAdopted(Phase):
+    """Mark the hosts as existing nodes."""
+
+    hosts: tuple[str, ...] = ()
+    name: ClassVar[str] = "mark-adopted"
+
+    @property
+    def title(self) -> str:
+        return "Mark the hosts as existing nodes"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.publisher.transaction():
+            for name in self.hosts:
+                coordinator.publisher.update_host(name, adopted=True)
+        return DONE
+
+
+@dataclass(frozen=True)
+class CompareHosts(Phase):
+    """Send the hosts their full spec while they are paused, so that they report differences and change nothing."""
+
+    hosts: tuple[str, ...] = ()
+    name: ClassVar[str] = "compare-hosts"
+
+    @property
+    def title(self) -> str:
+        return "Compare the hosts with the desired state"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        hosts = [coordinator.records.require_host(name) for name in self.hosts]
+        external = coordinator.records.require_cluster().cluster.external_etcd
+        members = [host for host in hosts if host.role == CONTROL_PLANE and not external]
+        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in members), "existing")
+        with coordinator.publisher.transaction():
+            for host in hosts:
+                if host.stage == "enrolled":
+                    etcd, until = membership if host in members else None, coordinator.clock() + INDEFINITE_PAUSE_S
+                    coordinator.publisher.update_host(host.name, stage="node", etcd=etcd, paused_until=until)
+        restarted = []
+        for name in self.hosts:
+            status = coordinator.sessions.session(name).status
+            old = status is None or status.observed_generation < coordinator.publisher.spec(name).generation
+            if status is None or old or status.pending_with(reasons.COMPARING):
+                return Wait(f"{name} to report its differences")
+            restarted += [f"{name}: {each.message}" for each in status.pending_with(reasons.POD_WILL_RESTART)]
+        return Done("\n".join(restarted))
+
+
+@dataclass(frozen=True)
+class TakeOver(Phase):
+    """Unpause the host once etcd is healthy, and wait until it has converged and is healthy."""
+
+    name: ClassVar[str] = "take-over"
+    deadline: ClassVar[float] = 1800.0
+
+    @property
+    def title(self) -> str:
+        return f"Take over node {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.hosts.is_paused(self.host):
+            if wait := await health_gates.etcd(coordinator, HealthBaseline()):
+                return Wait(wait, 2.0)
+            coordinator.publisher.update_host(self.host, paused_until=0.0)
+        if wait := await stable(
+            coordinator, self.host, coordinator.records.require_cluster().cluster.kubernetes_version
+        ):
+            return Wait(wait, POLL_INTERVAL_S)
+        coordinator.publisher.update_host(self.host, joined=True)
+        return DONE
+
+
+def phases(arguments: AdoptArguments, _: Coordinator) -> tuple[Phase, ...]:
+    hosts = tuple(each.name for each in bootstrap.entries(arguments))
+    return (
+        WaitForHosts(hosts=hosts),
+        MarkAdopted(hosts=hosts),
+        KeepKubeletSettings(hosts=hosts, common=arguments.kubelet),
+        Preflight(hosts=hosts),
+        CompareHosts(hosts=hosts),
+        *(
+            (SaveSnapshot(snapshot="before-adoption"), *map(TakeOver, hosts), CompleteBootstrap())
+            if arguments.proceed
+            else ()
+        ),
+    )
+
+
+def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput or Refused if the settings are invalid or differ from those of hosts already adopted."""
+    record, hosts = coordinator.records.cluster(), coordinator.records.hosts()
+    taken = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
+    if record is not None and (record.bootstrapped or not all(host.adopted for host in taken)):
+        raise Refused("this coordinator already manages a cluster", "run `kfctl status` to see it")
+    if record is not None and taken and record.cluster != arguments.cluster:
+        raise Refused(
+            f"{', '.join(host.name for host in taken)}: already adopted with different settings",
+            "run `kfctl operation resume` to finish the adoption, then change the settings with `kfctl apply`",
+        )
+    bootstrap.check_settings(arguments, coordinator, new=False)
+    coordinator.bundles.restore_tool(arguments.cluster.kubernetes_version)
+    require_same_images(arguments, coordinator.bundles.artifacts(arguments.cluster.kubernetes_version))
+
+
+def require_same_images(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> None:
+    """Raise Refused if the bundle would change the version of a component."""
+    bundled = {each.name: each.ref.partition("@")[0].rpartition(":")[2] for each in artifacts if each.kind == "image"}
+    different = [(name, tag, bundled[name]) for name, tag in arguments.images if bundled.get(name, tag) != tag]
+    for name, tag, other in different:
+        if name == "etcd" and tag.lstrip("v").split(".")[:2] != other.lstrip("v").split(".")[:2]:
+            raise Refused(
+                f"the cluster runs etcd {tag}, but the bundle has {other}",
+                "nothing was changed; use kubeadm to move the cluster to a version whose default etcd it runs",
+            )
+    if different and not {"all", "images"} & {name.lower() for name in arguments.ignored_checks}:
+        raise Refused(
+            "; ".join(f"the cluster runs {name} {tag}, but the bundle has {other}" for name, tag, other in different),
+            "nothing was changed; to switch to the bundle's images, add --ignore-preflight-errors=Images",
+        )
+
+
+def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
+    try:
+        coordinator.pki.import_secret("pki/sa.key", (PKI / "sa.key").read_text())
+    except OSError as error:
+        raise InvalidInput(
+            f"cannot read {error.filename}: {error.strerror}", "run `kfctl adopt` on a control-plane host"
+        ) from error
+    bootstrap.begin(arguments, coordinator)
+
+
+OPERATION_TYPE = OperationType(
+    name="adopt",
+    arguments=AdoptArguments,
+    title=lambda arguments: f"{'Adopt' if arguments.proceed else 'Plan the adoption of'} {arguments.cluster.name}",
+    hosts=bootstrap.OPERATION_TYPE.hosts,
+    phases=phases,
+    check=check,
+    begin=begin,
+    warnings=bootstrap.warnings,
+)

@@ -1,0 +1,156 @@
+"""Plan `kfctl apply`: validate the file, compare it with the cluster, and check every resulting operation."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import msgspec
+from kubefort.errors import KubefortError
+from kubefort.model import host_files
+from kubefort.model.cluster import RunMode
+from kubefort.model.document import Document
+from kubefort.model.operation import (
+    ApplyArguments,
+    ConfigureArguments,
+    ConvertArguments,
+    LoadBalancerArguments,
+    RolloutOptions,
+    UpgradeArguments,
+)
+from kubefort.model.reboot import drain_settings
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.planner import Planner, Steps
+from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.features.addons import drift
+from kubefort_coordinator.features.addons import operations as addons
+from kubefort_coordinator.features.addons import own_objects as core
+from kubefort_coordinator.features.address_changes import set_address
+from kubefort_coordinator.features.apply import version
+from kubefort_coordinator.features.power import settings as power_settings
+from kubefort_coordinator.features.reconfigure import convert, load_balancer, settings
+from kubefort_coordinator.features.replication import store
+from kubefort_coordinator.features.service_addresses import pool as service_pool
+
+_KINDS = {
+    kind.name: kind
+    for kind in (
+        addons.OPERATION_TYPE,
+        power_settings.OPERATION_TYPE,
+        convert.OPERATION_TYPE,
+        settings.OPERATION_TYPE,
+        set_address.OPERATION_TYPE,
+        load_balancer.OPERATION_TYPE,
+        store.OPERATION_TYPE,
+        service_pool.OPERATION_TYPE,
+    )
+}
+_PODS_TIMEOUT_S = 5.0
+_ADDON_FIELDS = {"addons": "addons", "pod_network_manifests": "podNetworkManifests"}
+
+
+def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
+    """Return the operations that make the cluster match the file.
+
+    Raises InvalidInput if the file is invalid or changes an immutable setting, and Refused if an operation cannot run.
+    """
+    # Imported here, so that the YAML parser takes no memory until a file is applied.
+    from kubefort.config import addon_files, loader
+    from kubefort_coordinator.features.apply.diff import changes
+    from kubefort_coordinator.features.apply.view import in_effect, with_secrets
+
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    file, warnings = loader.parse(arguments.content, arguments.name, cluster)
+    file = host_files.with_sources(with_secrets(file, coordinator), lambda source: arguments.stored.get(source, source))
+    file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
+    named = loader.explicit_settings(arguments.content, arguments.name)
+    effective, hosts = in_effect(cluster, coordinator.hosts.members())
+    found = changes(effective, hosts, file, named)
+    if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
+        found = changes(cluster, coordinator.hosts.members(), file, named)
+    given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
+    wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
+    after = msgspec.structs.replace(loader.overlay(cluster, file, named), endpoint=cluster.endpoint)
+    kept = core.wanted(coordinator, after) if coordinator.core.missing else {}
+    lines, step = addons.changes(coordinator, wanted, [ref for ref in coordinator.core.missing if ref in kept])
+    step = msgspec.structs.replace(
+        step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
+    )
+    if lines:  # last, because they can depend on the other settings, and one that fails must not hold those up
+        found.differences += lines
+        found.operations.append(("addons", step))
+    steps = [
+        (name, arguments.applied_to(each) if isinstance(each, RolloutOptions) else each)
+        for name, each in found.operations
+    ]
+    if target := version.target(file.kubernetes_version, coordinator, arguments.awaited_bundles):
+        how = "finish the upgrade to" if target == cluster.kubernetes_version else f"{cluster.kubernetes_version} ->"
+        found.differences.insert(0, f"kubernetesVersion: {how} {target}")
+        if missing := ", ".join(each for each in arguments.awaited_bundles if not coordinator.bundles.has(each)):
+            warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {missing}")
+            return Steps((), tuple(found.differences), tuple(warnings))
+        options = UpgradeArguments(target, arguments.drain, False, arguments.bandwidth, arguments.ignored_checks)
+        steps = version.with_upgrades(
+            steps, arguments.applied_to(options), loader.overlay(cluster, file, named), coordinator
+        )
+    _check(steps, coordinator, target)
+    if file.profile == "cis" != cluster.profile:
+        warnings.append(
+            "profile: cis rejects new privileged pods outside kube-system, including replacements of running pods; "
+            "label each namespace that needs them with pod-security.kubernetes.io/enforce=privileged"
+        )
+    return Steps(tuple(steps), tuple(found.differences), tuple(warnings))
+
+
+def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, target: str) -> None:
+    """Check each operation now, except for the upgrades to `target`, which are checked already.
+
+    Settings are validated for that version, and with the run modes that the conversions before them leave.
+    """
+    converted: dict[str, RunMode] = {}
+    configured: ConfigureArguments | None = None
+    for name, step in (each for each in operations if not isinstance(each[1], UpgradeArguments)):
+        arguments = _KINDS[name].resolve(step, coordinator)
+        if isinstance(arguments, ConvertArguments) and arguments.cluster_wide:
+            converted |= dict.fromkeys(arguments.components, arguments.to)
+        elif isinstance(arguments, ConfigureArguments):
+            arguments = msgspec.structs.replace(arguments, run_modes=converted | arguments.run_modes)
+            settings.check(arguments, coordinator, target)
+            configured = arguments
+            continue
+        elif isinstance(arguments, LoadBalancerArguments):
+            load_balancer.check(arguments, coordinator, configured)
+            continue
+        _KINDS[name].check(arguments, coordinator)
+
+
+async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name the pods at which the file's reboot schedule would stop. Say nothing if the API does not answer."""
+    from kubefort.config import loader
+
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    schedule = loader.parse(arguments.content, arguments.name, cluster)[0].reboot_schedule
+    if schedule.windows:
+        with contextlib.suppress(KubefortError, TimeoutError):
+            async with asyncio.timeout(_PODS_TIMEOUT_S):
+                found = await cordon.blockers(coordinator, drain_settings(schedule))
+            return tuple(f"rebootSchedule will stop at a drain: {each}" for each in found)
+    return ()
+
+
+def _identity(arguments: ApplyArguments) -> bytes:
+    """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
+    flags = msgspec.structs.replace(arguments, name="", content=b"", stored={})
+    # JSON omits a default only if it was not given.
+    return arguments.content + "".join(arguments.stored.values()).encode() + repr(flags).encode()
+
+
+PLANNER = Planner(
+    "apply",
+    ApplyArguments,
+    plan,
+    identity=_identity,
+    predictable=True,
+    live_warnings=_schedule_warnings,
+    precheck=drift.refresh_all,
+)

@@ -1,0 +1,101 @@
+"""Plan the upgrades for a new `kubernetesVersion` in cluster.yaml, and their place among the other changes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.upgrades import newest_patch, sort_key
+from kubefort.model.cluster import Cluster
+from kubefort.model.document import Document
+from kubefort.model.operation import ConfigureArguments, UpgradeArguments
+from kubefort.model.versions import parse, pinned
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import version_of, with_run_modes
+from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
+from kubefort_coordinator.core.operations.upgrade import multi_minor
+from kubefort_coordinator.core.operations.upgrade.node_phases import has_switched
+from kubefort_coordinator.features.reconfigure import settings
+from msgspec.structs import replace
+
+Step = tuple[str, Document]
+
+
+def target(wanted: str, coordinator: Coordinator, awaited: Collection[str] = ()) -> str:
+    """Return the version to upgrade to, or "" if every host runs `wanted`. Raises Refused for a downgrade.
+
+    A minor version stands for the patch that the cluster runs or is upgrading to, or else for that of the newest
+    bundle, including the `awaited` ones.
+    """
+    if not wanted:
+        return ""
+    record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
+    current, last = record.cluster.kubernetes_version, record.upgrade
+    unfinished = last.new if last and not last.done else ""
+    bundles = [*(each.kubernetes_version for each in coordinator.bundles.all()), *awaited]
+    version = newest_patch(wanted, filter(None, (current, unfinished))) or newest_patch(wanted, bundles)
+    version = version or wanted
+    reached = unfinished if unfinished and any(has_switched(coordinator, each.name) for each in members) else current
+    if sort_key(parse(pinned(version))) < sort_key(parse(reached)):
+        can_return = last is not None and newest_patch(wanted, [last.old])
+        raise Refused(
+            f"cannot change kubernetesVersion from {reached} to {wanted}: downgrades are not supported",
+            "run `kfctl upgrade rollback`, then apply the file again"
+            if can_return
+            else f"set kubernetesVersion: {reached}; `kfctl upgrade rollback` undoes only the last upgrade",
+        )
+    is_complete = version == current != unfinished and all(version_of(record, each) == version for each in members)
+    return "" if is_complete else version
+
+
+def with_upgrades(
+    steps: list[Step], arguments: UpgradeArguments, wanted: Cluster, coordinator: Coordinator
+) -> list[Step]:
+    """Return the steps with one checked upgrade for each minor version. `wanted` has the file's settings.
+
+    The file is written for the new version. So the add-ons follow the upgrades, and so do the settings of the hosts,
+    unless the upgrades depend on them and the old version accepts them.
+    """
+    change = next((step for _, step in steps if isinstance(step, ConfigureArguments)), None)
+    found, change_first = _upgrades(arguments, wanted, change, coordinator)
+    later = ("addons",) if change_first else ("configure", "addons")
+    return [
+        *(each for each in steps if each[0] not in later),
+        *((upgrade.OPERATION_TYPE.name, each) for each in found),
+        *(each for each in steps if each[0] in later),
+    ]
+
+
+def _upgrades(
+    arguments: UpgradeArguments, wanted: Cluster, change: ConfigureArguments | None, coordinator: Coordinator
+) -> tuple[list[UpgradeArguments], bool]:
+    """Return the upgrades, and whether `change` must go before them."""
+    current, members = coordinator.records.require_cluster().cluster, coordinator.hosts.members()
+    modes = {name: each.run_mode for name, each in wanted.components.items()}
+    unchanged = replace(with_run_modes(current, modes), load_balancer=wanted.load_balancer)
+    can_go_first = change is not None and _is_valid_now(change, coordinator)
+    stopped = any(each.settings or each.fields or (each.attempt and each.attempt.failure) for each in members)
+    if not (stopped and can_go_first):  # otherwise the change may be the fix
+        try:
+            return _checked(arguments, unchanged, coordinator), False
+        except Refused:
+            if not can_go_first:
+                raise
+    return _checked(arguments, wanted, coordinator), True
+
+
+def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:
+    """Return whether the oldest version that a host runs accepts the change."""
+    record = coordinator.records.require_cluster()
+    oldest = min((parse(version_of(record, host)) for host in coordinator.hosts.members()), key=sort_key)
+    try:
+        settings.check(settings.resolve(change, coordinator), coordinator, str(oldest))
+    except InvalidInput:
+        return False
+    return True
+
+
+def _checked(arguments: UpgradeArguments, cluster: Cluster, coordinator: Coordinator) -> list[UpgradeArguments]:
+    found = multi_minor.upgrades(arguments, coordinator, cluster)
+    upgrade.check(upgrade.OPERATION_TYPE.resolve(found[0], coordinator), coordinator, cluster)
+    return found

@@ -1,0 +1,106 @@
+"""Operations that save, verify, fetch and delete etcd snapshots."""
+
+from __future__ import annotations
+
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.etcd_operation import (
+    DeleteSnapshotArguments,
+    FetchSnapshotArguments,
+    SnapshotArguments,
+    VerifySnapshotArguments,
+)
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
+from kubefort_coordinator.features.backups.phases import (
+    DeleteSnapshot,
+    FetchSnapshot,
+    ImportSnapshot,
+    SaveSnapshot,
+    VerifySnapshot,
+    replication_phases,
+)
+
+
+def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
+    """Raise Refused or InvalidInput if there is no cluster, no tool to verify a snapshot, or the name is invalid."""
+    coordinator.records.require_bootstrapped_cluster()
+    snapshots.restore_tool(coordinator)
+    if "\0" in arguments.file:
+        raise InvalidInput(f"the file name {arguments.file!r} has a null byte", "specify the file's path")
+    if arguments.name and arguments.file:  # the name may be that of the same snapshot
+        snapshots.check_syntax(arguments.name)
+    elif arguments.name:
+        snapshots.check_name(arguments.name, coordinator)
+
+
+def _phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    series = retention.SCHEDULED if arguments.scheduled else retention.MANUAL
+    series = retention.AFTER_CHANGE if arguments.after_change else series
+    first = (
+        ImportSnapshot(snapshot=arguments.name, file=arguments.file)
+        if arguments.file
+        else SaveSnapshot(snapshot=arguments.name, series=series)
+    )
+    return (first, *replication_phases(coordinator))
+
+
+SAVE = OperationType(
+    name="etcd-snapshot",
+    arguments=SnapshotArguments,
+    title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
+    hosts=lambda arguments: (),
+    phases=_phases,
+    check=check,
+)
+
+VERIFY = OperationType(
+    name="etcd-snapshot-verify",
+    arguments=VerifySnapshotArguments,
+    title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
+    check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
+)
+
+
+async def _stored(arguments: FetchSnapshotArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return (
+        f"{snapshots_s3.bucket(coordinator)} has {', '.join(await snapshots_s3.stored(coordinator)) or 'no snapshot'}",
+    )
+
+
+FETCH = OperationType(
+    name="etcd-snapshot-fetch",
+    arguments=FetchSnapshotArguments,
+    title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
+    check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
+    live_warnings=_stored,
+)
+
+
+def _check_delete(arguments: DeleteSnapshotArguments, coordinator: Coordinator) -> None:
+    coordinator.records.require_cluster()
+    snapshots.check_syntax(arguments.name)
+    if restore := snapshots.being_restored(coordinator).get(arguments.name):
+        raise Refused(
+            f"cannot delete snapshot {arguments.name}: an unfinished restore needs it",
+            f"if you no longer want that restore, run `kfctl operation abort {restore}`",
+        )
+
+
+DELETE = OperationType(
+    name="etcd-snapshot-delete",
+    arguments=DeleteSnapshotArguments,
+    title=lambda arguments: f"Delete etcd snapshot {arguments.name}",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
+    check=_check_delete,
+)
+
+
+def _exists(name: str, coordinator: Coordinator) -> None:
+    coordinator.records.require_snapshot(name)

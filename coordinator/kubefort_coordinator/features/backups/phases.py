@@ -1,0 +1,170 @@
+"""Phases that save, verify, replicate and delete etcd snapshots."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from kubefort.errors import KubefortError
+from kubefort.system.retry import within
+from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S, not_converged
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
+
+TIMEOUT_S = 60.0
+"""Seconds to wait for one host to fetch its snapshots before moving on to the next host."""
+
+
+@dataclass(frozen=True)
+class SaveSnapshot(Phase):
+    """Save an etcd snapshot as `snapshot`, or as the next of `series`. It is recorded after a test restore."""
+
+    snapshot: str = ""
+    series: str = retention.MANUAL
+    name: ClassVar[str] = "save-snapshot"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return "Save and verify an etcd snapshot"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if not self.snapshot or all(each.name != self.snapshot for each in coordinator.records.snapshots()):
+            await snapshots.create(coordinator, self.snapshot, self.series)
+        return DONE
+
+
+@dataclass(frozen=True)
+class ImportSnapshot(Phase):
+    """Import a snapshot file. It is recorded after a successful test restore."""
+
+    snapshot: str = ""
+    file: str = ""
+    name: ClassVar[str] = "import-snapshot"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Import and verify snapshot file {self.file}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = await snapshots.add(coordinator, Path(self.file), self.snapshot)
+        return DONE if self.snapshot else Done(f"the name of the snapshot is {record.name}")
+
+
+@dataclass(frozen=True)
+class CopySnapshots(Phase):
+    """Copy the encrypted snapshots to every control-plane host.
+
+    Hosts go one at a time, because heavy disk writes slow down a host's etcd member and a quorum must stay fast.
+    """
+
+    name: ClassVar[str] = "copy-snapshots"
+
+    @property
+    def title(self) -> str:
+        return "Copy snapshots to the control-plane hosts"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        warnings = []
+        for host in coordinator.hosts.control_planes():
+            wanted = snapshots.for_host(coordinator, host)
+            if host.snapshots != wanted:
+                coordinator.timers.reset("snapshot-copy", host.name)
+                coordinator.publisher.update_host(host.name, snapshots=wanted)
+            wait = not_converged(coordinator, host.name)
+            online = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
+            if wait and online and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
+                return Wait(wait, 1.0)
+            warnings += [f"{host.name} may not have all snapshots yet: still waiting for {wait}"] if wait else []
+        return Done("\n".join(warnings))
+
+
+def replication_phases(coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the phases that copy snapshots to the control-plane hosts and, if configured, to S3."""
+    s3 = coordinator.records.require_cluster().cluster.etcd_snapshots.s3
+    return (CopySnapshots(), *((UploadSnapshots(),) if s3 else ()))
+
+
+@dataclass(frozen=True)
+class UploadSnapshots(Phase):
+    """Upload snapshots to S3. A failure only warns, so it blocks no snapshot or upgrade. The next run retries."""
+
+    name: ClassVar[str] = "upload-snapshots"
+    deadline: ClassVar[float] = 3600.0
+
+    @property
+    def title(self) -> str:
+        return "Upload snapshots to S3"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        try:
+            await within(self.deadline / 2, snapshots_s3.upload(coordinator))
+        except KubefortError as error:
+            why = f"{error.message}; {error.hint}"
+        except TimeoutError:
+            why = f"timed out after {self.deadline / 2:.0f} s"
+        else:
+            return DONE
+        message = f"the S3 store is not up to date: {why}"
+        coordinator.events.record("", "SnapshotUploadFailed", message, warning=True)
+        return Done(message)
+
+
+@dataclass(frozen=True)
+class FetchSnapshot(Phase):
+    """Download a snapshot from S3 and verify it."""
+
+    snapshot: str = ""
+    name: ClassVar[str] = "fetch-snapshot"
+    deadline: ClassVar[float] = 3600.0
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Download {self.snapshot or 'the latest snapshot'} from S3 and verify it"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = await snapshots_s3.fetch(coordinator, self.snapshot)
+        return DONE if self.snapshot else Done(f"the latest snapshot is {record.name}")
+
+
+@dataclass(frozen=True)
+class DeleteSnapshot(Phase):
+    """Delete a snapshot everywhere. The local copies go first, so a store that is down does not keep a disk full."""
+
+    snapshot: str = ""
+    name: ClassVar[str] = "delete-snapshot"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Delete snapshot {self.snapshot} from the coordinator, the control-plane hosts and S3"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        found = await snapshots.delete(coordinator, self.snapshot)
+        if coordinator.records.require_cluster().cluster.etcd_snapshots.s3 is not None:
+            found |= await snapshots_s3.delete(coordinator, self.snapshot)
+        if not found:
+            return Done(f"no snapshot named {self.snapshot} was found; see `kfctl etcd snapshot list`")
+        coordinator.events.record("", "SnapshotDeleted", f"the snapshot {self.snapshot} was deleted on request")
+        return DONE
+
+
+@dataclass(frozen=True)
+class VerifySnapshot(Phase):
+    """Verify a snapshot with a test restore."""
+
+    snapshot: str = ""
+    name: ClassVar[str] = "verify-snapshot"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Verify snapshot {self.snapshot}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        await snapshots.verify(coordinator, coordinator.records.require_snapshot(self.snapshot))
+        return DONE

@@ -1,0 +1,63 @@
+"""The operation that imports certificates signed by an external CA. Requesters receive them on their next retry."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import InvalidInput
+from kubefort.model.operation import ImportArguments
+from kubefort.pki import identity
+from kubefort.pki.ca import load_csr
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.pki import external_ca
+from kubefort_coordinator.core.state.records import CSRRecord
+from kubefort_coordinator.core.util.text import format_names
+
+
+@dataclass(frozen=True)
+class StoreCertificates(Phase):
+    """Store all the certificates in one transaction."""
+
+    answers: tuple[CSRRecord, ...] = ()
+    name: ClassVar[str] = "store-certificates"
+
+    @property
+    def title(self) -> str:
+        return f"Store the signed certificates for {format_names([each.request.name for each in self.answers])}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.records.transaction():
+            for each in self.answers:
+                coordinator.records.put_csr(each)
+        return DONE
+
+
+def phases(arguments: ImportArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Match certificates to CSRs by public key, not by file name. Raises InvalidInput that lists every error."""
+    requests = {identity.public_key_hash(load_csr(each.request.csr)): each for each in coordinator.records.csrs()}
+    answers, errors = [], []
+    for file, text in arguments.certificates.items():
+        found = identity.load_certificate(text)
+        record = requests.get(identity.public_key_hash(found))
+        if record is None:
+            errors.append(f"{file} does not match any pending CSR")
+            continue
+        ca = coordinator.credentials.ca(record.request.ca).certificate
+        if error := external_ca.validation_error(found, record.request.csr, ca, coordinator.clock()):
+            errors.append(f"{file} {error}")
+        answers.append(CSRRecord(record.host, record.request, external_ca.pem(found)))
+    if errors:
+        raise InvalidInput("\n".join(errors), f"nothing was imported; {external_ca.HINT}")
+    return (StoreCertificates(answers=tuple(answers)),)
+
+
+OPERATION_TYPE = OperationType(
+    name="import-certificates",
+    arguments=ImportArguments,
+    title=lambda arguments: f"Import {len(arguments.certificates)} certificate(s)",
+    hosts=lambda arguments: (),
+    phases=phases,
+)

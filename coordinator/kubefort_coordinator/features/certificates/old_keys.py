@@ -1,0 +1,62 @@
+"""Phases that remove earlier keys from the API objects: in a key rotation, and again after an etcd restore."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+from kubefort.model.document import Object
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+
+REQUEST_HEADER = "requestheader-client-ca-file"
+CLIENT = "client-ca-file"
+
+
+@dataclass(frozen=True)
+class ReencryptSecrets(Phase):
+    """Rewrite every Secret, which encrypts it with the current key."""
+
+    name: ClassVar[str] = "reencrypt-secrets"
+    deadline: ClassVar[float] = 14400.0
+
+    @property
+    def title(self) -> str:
+        return "Re-encrypt all Secrets with the new key"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        kubernetes = coordinator.kubernetes()
+        for secret in await kubernetes.list("Secret"):
+            await patch_secret(kubernetes, secret["metadata"], {})
+        return DONE
+
+
+async def patch_secret(kubernetes: KubernetesClient, metadata: Object, patch: Object) -> None:
+    """Patch a Secret, unless it has been deleted in the meantime."""
+    try:
+        await kubernetes.patch("Secret", metadata["name"], patch, metadata["namespace"])
+    except ApiError as error:
+        if error.code != 404:
+            raise
+
+
+@dataclass(frozen=True)
+class DropOldCAs(Phase):
+    """Make aggregated API servers trust only the new CAs. kube-apiserver only ever adds CAs to this ConfigMap."""
+
+    name: ClassVar[str] = "drop-old-cas"
+
+    @property
+    def title(self) -> str:
+        return "Remove the old CAs from extension-apiserver-authentication"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        fields: tuple[tuple[str, Literal["kubernetes", "front-proxy"]], ...] = (
+            (CLIENT, "kubernetes"),
+            (REQUEST_HEADER, "front-proxy"),
+        )
+        data = {field: coordinator.credentials.ca(name).certificate for field, name in fields}
+        name, namespace = "extension-apiserver-authentication", "kube-system"
+        await coordinator.kubernetes().patch("ConfigMap", name, {"data": data}, namespace)
+        return DONE

@@ -1,0 +1,75 @@
+"""The renew operation: reissue certificates before they expire, one host at a time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import Refused
+from kubefort.model.operation import RenewArguments
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.checks import host_health
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.changes import HostChanges
+
+
+def resolve(arguments: RenewArguments, coordinator: Coordinator) -> RenewArguments:
+    """Choose the hosts and their order."""
+    hosts = arguments.hosts or [host.name for host in coordinator.hosts.control_planes() if host.joined]
+    return rollout.resolve(arguments, coordinator, hosts)
+
+
+def phases(arguments: RenewArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    return rollout.phases(arguments, coordinator, lambda batch: [RenewCertificates(hosts=batch)], restarts=())
+
+
+def check(arguments: RenewArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if a host is not a control-plane host, and so has no certificates to renew."""
+    coordinator.records.require_bootstrapped_cluster()
+    running = [host.name for host in coordinator.hosts.control_planes() if host.joined]
+    others = [name for name in arguments.hosts if name not in running]
+    if others or not arguments.hosts:
+        raise Refused(
+            f"{', '.join(others)}: not a control-plane host of this cluster" if others else "no host was selected",
+            f"choose from {', '.join(running)}; the certificates of a worker renew automatically",
+        )
+    rollout.check(arguments, coordinator)
+
+
+@dataclass(frozen=True)
+class RenewCertificates(ChangeHosts):
+    """Have the agent generate new keys and get them signed, and wait until the new certificates are served."""
+
+    name: ClassVar[str] = "renew-certificates"
+    deadline: ClassVar[float] = 900.0
+    reverts: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        return f"Renew certificates on {self.host}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        time = coordinator.records.require_cluster().renew_before
+        return {"renew_before": time} if host.renew_before < time else {}
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        return await host_health.may_stop(coordinator, host.name, "kube-apiserver")
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.keys_applied(coordinator, name)
+
+
+OPERATION_TYPE = OperationType(
+    name="renew",
+    arguments=RenewArguments,
+    title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=resolve,
+    check=check,
+    begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock()),
+)

@@ -1,0 +1,285 @@
+"""The rotate operation: replace CAs, the service account key or the encryption-at-rest key without downtime.
+
+There are three steps, each a rollout: accept the new keys, use them, and drop the old keys. A phase changes nothing if
+no rotation is in progress, which happens if the rotation ended before its journal was updated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.run_modes import run_modes
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
+from kubefort.model.operation import RotateArguments
+from kubefort.model.versions import parse
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.checks import clocks, host_health
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.key_versions import has_reached_step
+from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.phases.objects import ApplyObjects
+from kubefort_coordinator.core.phases.restart import now
+from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
+from kubefort_coordinator.core.state.records import HostRecord, Rotation
+from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.certificates.old_keys import DropOldCAs, ReencryptSecrets
+from kubefort_coordinator.features.certificates.rotate_workloads import (
+    AwaitTokens,
+    PublishCABundle,
+    RenewTokens,
+    RestartPods,
+)
+from kubefort_coordinator.features.restore.force_sync import require_current_keys
+
+STEP_TITLES: dict[KeyStep, str] = {
+    "accept": "Trust the new keys",
+    "use": "Switch to the new keys",
+    "drop": "Stop trusting the old keys",
+}
+PROJECTED_TOKENS = 21
+"""The first minor version in which pods get tokens that expire."""
+
+
+def resolve(arguments: RotateArguments, coordinator: Coordinator) -> RotateArguments:
+    """Choose the hosts and their order. Only the `kubernetes` CA involves the workers."""
+    everyone = "kubernetes" in arguments.keys
+    hosts = (host for host in coordinator.hosts.members() if everyone or host.role == CONTROL_PLANE)
+    return rollout.resolve(arguments, coordinator, [host.name for host in hosts])
+
+
+def phases(arguments: RotateArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    rotation = coordinator.records.require_cluster().rotation or Rotation(arguments.keys)
+    steps = STEPS[STEPS.index(rotation.begun) + 1 : STEPS.index(arguments.until) + 1]
+    return tuple(phase for step in steps for phase in _step(step, arguments, rotation, coordinator))
+
+
+def _step(step: KeyStep, arguments: RotateArguments, rotation: Rotation, coordinator: Coordinator) -> tuple[Phase, ...]:
+    api = "kubernetes" in rotation.keys
+    hosts = coordinator.hosts.members() if api else coordinator.hosts.control_planes()
+    awaits_tokens = step == "drop" and "service-account" in rotation.keys
+    return (
+        *((AwaitTokens(seconds=arguments.token_refresh_s),) if awaits_tokens else ()),
+        *rollout.phases(
+            arguments,
+            coordinator,
+            lambda batch: [ApplyKeyStep(hosts=batch, step=step)],
+            order=rollout.batches(arguments, coordinator, (host.name for host in hosts)),
+            done=lambda name: has_reached_step(coordinator.records.require_host(name), step),
+            after=(
+                RecordKeyStep(step=step),
+                *((ApplyObjects(), PublishCABundle()) if api else ()),
+                *_after(step, arguments, rotation),
+            ),
+        ),
+        CompleteRotation() if step == "drop" else FinishKeyStep(step=step),
+    )
+
+
+def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tuple[Phase, ...]:
+    """Return the phases that update workloads and API objects once every host has completed the step."""
+    if step == "accept":
+        return (RestartPods(),) if "kubernetes" in rotation.keys and arguments.pods == "restart" else ()
+    if step == "use":
+        return (
+            *((ReencryptSecrets(),) if "encryption" in rotation.keys else ()),
+            *((RenewTokens(),) if "service-account" in rotation.keys else ()),
+        )
+    published = {"kubernetes", "front-proxy"} & {*rotation.keys}
+    return (DropOldCAs(),) if published else ()
+
+
+def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput or Refused if these keys cannot be rotated now."""
+    record = coordinator.records.require_bootstrapped_cluster()
+    require_current_keys(coordinator)
+    clocks.require_undisputed(coordinator, "rotate keys")
+    if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
+        raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
+    external = {*record.cluster.external_cas, *(("etcd",) if record.cluster.external_etcd else ())}
+    if named := sorted(external.intersection(arguments.keys)):
+        raise Refused(f"cannot rotate an external CA: {', '.join(named)}", "select other CAs with --ca")
+    if "encryption" in arguments.keys and not record.cluster.encryption_at_rest:
+        raise Refused(
+            "cannot rotate the encryption key: Secrets are not encrypted at rest in this cluster",
+            "check `encryptionAtRest` in cluster.yaml",
+        )
+    if "service-account" in arguments.keys and parse(record.cluster.kubernetes_version).minor < PROJECTED_TOKENS:
+        raise Refused(
+            f"cannot rotate the service account key: in {record.cluster.kubernetes_version}, pod tokens are never "
+            "refreshed, so pods would lose API access",
+            f"upgrade to v1.{PROJECTED_TOKENS} or newer first",
+        )
+    if record.upgrade is not None and not record.upgrade.done:
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
+    # A new worker decides itself how long its join takes, so it follows the rotation without being waited for.
+    needed = (host for host in coordinator.records.hosts() if host.role == CONTROL_PLANE or host.adopted)
+    joining = [host.name for host in needed if reaches(host, "prepared") and not host.joined]
+    if joining:
+        raise Refused(
+            f"{', '.join(joining)} has not finished joining", "wait for the join, or remove the host with `kfctl reset`"
+        )
+    _check_step(arguments, record.rotation)
+    if arguments.skipped and "kubernetes" in arguments.keys:
+        raise Refused(
+            f"cannot skip {format_names(arguments.skipped)} in this rotation, because every host needs the new CA",
+            "bring the host back online, or remove it with `kfctl node remove`",
+        )
+    rollout.check(arguments, coordinator)
+
+
+def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
+    if rotation is None:
+        return
+    if {*rotation.keys} != {*arguments.keys}:
+        raise Refused(f"the rotation of {', '.join(rotation.keys)} is not finished", "finish that rotation first")
+    if STEPS.index(arguments.until) <= STEPS.index(rotation.finished):
+        raise Refused(
+            f"every host has already completed the {rotation.finished} step",
+            "continue with --until use or --until drop",
+        )
+
+
+def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
+    record = coordinator.records.require_cluster()
+    if record.rotation is not None:
+        coordinator.publisher.update_cluster(
+            rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished)
+        )
+        return
+    for key in arguments.keys:
+        coordinator.pki.ensure_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
+    coordinator.publisher.update_cluster(rotation=Rotation(arguments.keys))
+
+
+def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the warnings to show before the operator confirms."""
+    found = downtime_warning(coordinator)
+    if "kubernetes" in arguments.keys:
+        found.append(
+            "distributed kubeconfig files stop working; to avoid a gap, issue new ones with `kfctl kubeconfig` "
+            "after --until accept, and again after --until use"
+        )
+    if "service-account" in arguments.keys and arguments.token_refresh_s < RotateArguments(()).token_refresh_s:
+        found.append("pods with a token signed by the old key lose API access from `drop` until it is refreshed")
+    return tuple(found)
+
+
+@dataclass(frozen=True)
+class ApplyKeyStep(ChangeHosts):
+    """Apply a step, and wait until the components use the keys and are healthy. A worker restarts only its kubelet."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "apply-key-step"
+    deadline: ClassVar[float] = 900.0
+    reverts: ClassVar[bool] = False
+
+    @property
+    def title(self) -> str:
+        return f"{STEP_TITLES[self.step]} on {format_names(self.hosts)}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        return _step_changes(coordinator, host, self.step)
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        rotation = coordinator.records.require_cluster().rotation
+        serving = "etcd" if rotation and "etcd" in rotation.keys else "kube-apiserver"
+        return await host_health.may_stop(coordinator, host.name, serving if host.role == CONTROL_PLANE else "kubelet")
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.keys_applied(coordinator, name)
+
+
+def _step_changes(coordinator: Coordinator, host: HostRecord, step: KeyStep) -> HostChanges:
+    """Return what moves a host to the step, and restarts the components that read the keys only at startup."""
+    rotation = coordinator.records.require_cluster().rotation
+    if rotation is None or has_reached_step(host, step):
+        return {}
+    running = run_modes(coordinator.publisher.spec(host.name))
+    due = [component for component in restarted_for(rotation.keys) if component in running]
+    return {"key_step": step, "restarts": {**host.restarts, **dict.fromkeys(due, now(coordinator))}}
+
+
+@dataclass(frozen=True)
+class RecordKeyStep(Phase):
+    """Record that every host has applied the step. It now also applies to the coordinator and to hosts that join."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "record-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Record that all hosts have applied the {self.step} step"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.require_cluster().rotation
+        if rotation is not None and STEPS.index(rotation.done) < STEPS.index(self.step):
+            changed = msgspec.structs.replace(rotation, done=self.step, done_at=coordinator.clock())
+            with coordinator.publisher.transaction():
+                coordinator.publisher.update_cluster(rotation=changed)
+                for host in coordinator.records.hosts():  # includes hosts that have not finished joining
+                    if reaches(host, "node"):
+                        coordinator.publisher.update_host(host.name, **_step_changes(coordinator, host, self.step))
+                    coordinator.publisher.update_host(host.name, key_step=self.step)
+        return DONE
+
+
+@dataclass(frozen=True)
+class FinishKeyStep(Phase):
+    """Allow a later operation to start the next step. This prevents dropping a key that a Secret still needs."""
+
+    step: KeyStep = "accept"
+    name: ClassVar[str] = "finish-key-step"
+
+    @property
+    def title(self) -> str:
+        return f"Finish the {self.step} step"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.require_cluster().rotation
+        if rotation is not None and rotation.done == self.step:
+            coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, finished=self.step))
+        return DONE
+
+
+@dataclass(frozen=True)
+class CompleteRotation(Phase):
+    """Make the new key versions current. The old keys stay on the coordinator's disk, but are no longer trusted."""
+
+    name: ClassVar[str] = "complete-rotation"
+
+    @property
+    def title(self) -> str:
+        return "Complete the key rotation"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        record = coordinator.records.require_cluster()
+        if record.rotation is not None:
+            newer = {key: record.key_versions.get(key, 1) + 1 for key in record.rotation.keys}
+            with coordinator.publisher.transaction():
+                for host in coordinator.records.hosts():
+                    coordinator.publisher.update_host(host.name, key_step="")
+                coordinator.publisher.update_cluster(key_versions={**record.key_versions, **newer}, rotation=None)
+            coordinator.events.record("", "KeysRotated", f"rotated keys: {', '.join(record.rotation.keys)}")
+        return DONE
+
+
+OPERATION_TYPE = OperationType(
+    name="rotate",
+    arguments=RotateArguments,
+    title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
+    hosts=lambda arguments: (),
+    phases=phases,
+    resolve=resolve,
+    check=check,
+    begin=begin,
+    ended=rollout.ended,
+    warnings=warnings,
+)

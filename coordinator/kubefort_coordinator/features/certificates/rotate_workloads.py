@@ -1,0 +1,129 @@
+"""Phases that update workloads and API objects between the steps of a key rotation."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort_coordinator.core.checks import clocks
+from kubefort_coordinator.core.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.features.certificates.old_keys import patch_secret
+
+MAX_CONCURRENT = 5
+"""The maximum number of workloads that restart concurrently."""
+
+TOKENS = "type=kubernetes.io/service-account-token"
+
+
+@dataclass(frozen=True)
+class PublishCABundle(Phase):
+    """Wait until the controller manager has published the CA bundle, which pods mount, to every namespace."""
+
+    name: ClassVar[str] = "publish-ca-bundle"
+
+    @property
+    def title(self) -> str:
+        return "Wait for the CA bundle to reach every namespace"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        wanted, kubernetes = coordinator.credentials.ca("kubernetes").certificate, coordinator.kubernetes()
+        maps = await kubernetes.list("ConfigMap", fields="metadata.name=kube-root-ca.crt")
+        waits = [
+            f"kube-root-ca.crt in {each['metadata']['namespace']}"
+            for each in maps
+            if (each.get("data") or {}).get("ca.crt", "").strip() != wanted.strip()
+        ]
+        encoded = base64.b64encode(wanted.encode()).decode()
+        waits += [
+            f"the Secret {each['metadata']['name']} in {each['metadata']['namespace']}"
+            for each in await kubernetes.list("Secret", fields=TOKENS)
+            if (each.get("data") or {}).get("ca.crt") != encoded
+        ]
+        return wait_for_all([f"{each} to contain the CA bundle" for each in waits], 2.0)
+
+
+@dataclass(frozen=True)
+class RestartPods(Phase):
+    """Restart each workload with its own update strategy, because pods load the CA bundle only at startup."""
+
+    name: ClassVar[str] = "restart-pods"
+    deadline: ClassVar[float] = 14400.0
+
+    @property
+    def title(self) -> str:
+        return "Restart workloads that use the API so that they trust the new CA"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        kubernetes = coordinator.kubernetes()
+        stamp = hashlib.sha256(coordinator.credentials.ca("kubernetes").certificate.encode()).hexdigest()[:16]
+        found = [(kind, each) for kind in KINDS for each in await kubernetes.list(kind, api_version="apps/v1")]
+        waits: list[str] = []
+        for system in (True, False):
+            for kind, workload in found:
+                metadata = workload["metadata"]
+                if not uses_api(workload) or (metadata["namespace"] == "kube-system") is not system:
+                    continue
+                patch = restart(workload, stamp)
+                if patch and len(waits) < MAX_CONCURRENT:
+                    await kubernetes.patch(kind, metadata["name"], patch, metadata["namespace"], "apps/v1")
+                if why := "not started" if patch else rollout_status(workload):
+                    waits.append(f"{kind} {metadata['namespace']}/{metadata['name']} to roll out ({why})")
+            if waits:
+                break
+        return wait_for_all(waits, 2.0)
+
+
+@dataclass(frozen=True)
+class RenewTokens(Phase):
+    """Clear the token in each service account Secret, so that the controller manager issues a new one."""
+
+    name: ClassVar[str] = "renew-tokens"
+
+    @property
+    def title(self) -> str:
+        return "Reissue service account token Secrets with the new key"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation, kubernetes = coordinator.records.require_cluster().rotation, coordinator.kubernetes()
+        if rotation is None:
+            return DONE
+        stamp, waits = f"{rotation.done_at:.0f}", []
+        for secret in await kubernetes.list("Secret", fields=TOKENS):
+            metadata = secret["metadata"]
+            if (metadata.get("annotations") or {}).get(KEYS) != stamp:
+                patch = {"metadata": {"annotations": {KEYS: stamp}}, "data": {"token": None}}
+                await patch_secret(kubernetes, metadata, patch)
+                waits.append(metadata)
+            elif not (secret.get("data") or {}).get("token"):
+                waits.append(metadata)
+        return wait_for_all([f"a new token in the Secret {m['namespace']}/{m['name']}" for m in waits], 2.0)
+
+
+@dataclass(frozen=True)
+class AwaitTokens(Phase):
+    """Wait `seconds` from the `use` step, the time within which the kubelet refreshes every pod's token."""
+
+    seconds: float = 0.0
+    name: ClassVar[str] = "await-tokens"
+    deadline: ClassVar[float] = 30 * 86400.0
+
+    @property
+    def title(self) -> str:
+        return "Wait for pods to get tokens signed with the new key"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        rotation = coordinator.records.require_cluster().rotation
+        if rotation is None or rotation.done != "use":
+            return DONE
+        if clocks.compare(coordinator).disputed:
+            return Wait("the coordinator's clock to agree with those of the hosts; run `kfctl doctor`")
+        wait_s = rotation.done_at + self.seconds - coordinator.clock()
+        return (
+            DONE
+            if wait_s <= 0
+            else Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0))
+        )

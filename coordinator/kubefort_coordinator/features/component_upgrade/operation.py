@@ -1,0 +1,287 @@
+"""The operation that upgrades only etcd, the kubelet or containerd, with the rollout and health gates of an upgrade."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.artifact_rules import PACKAGE_VERSION
+from kubefort.model.operation import ComponentUpgradeArguments, DrainSettings
+from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
+from kubefort.model.runtimes import unmet_requirement, version_of
+from kubefort.model.versions import parse
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.checks import health_gates, host_health, runtimes
+from kubefort_coordinator.core.checks.host_health import healthy, stable
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired import version_overrides
+from kubefort_coordinator.core.desired.render import run_modes, running_version
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.operations.upgrade.cluster import check_rollout
+from kubefort_coordinator.core.operations.upgrade.cluster_phases import before_etcd
+from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
+from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
+from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
+from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.backups.phases import SaveSnapshot, replication_phases
+from kubefort_coordinator.features.backups.retention import BEFORE_UPGRADE
+from kubefort_coordinator.features.health.connectivity.gate import return_to_service
+from kubefort_coordinator.features.reconfigure import restart
+
+
+def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    component, version = arguments.component, arguments.version
+    requested_at = coordinator.records.require_cluster().restarts.get(component, "")
+
+    def step(batch: rollout.Batch) -> list[Phase]:
+        if component == "etcd" and not coordinator.publisher.spec(batch[0]).is_control_plane:
+            return []
+        return [UpgradeComponent("", component, version, requested_at, arguments.drain, hosts=batch)]
+
+    if ahead := _ahead(arguments, coordinator):  # a repair, so the cluster need not be healthy
+        return rollout.phases(arguments, coordinator, step, order=[(host,) for host in ahead], restarts=[component])
+    bundled = is_override(component, version)
+    before: list[Phase] = [TryArtifacts("", version, component, arguments.ignored_checks)] if bundled else []
+    if component == "etcd":
+        before += (SaveSnapshot(series=BEFORE_UPGRADE), *replication_phases(coordinator))
+        before += before_etcd(*_etcd(arguments, coordinator))
+    after = [RecordComponent(component=component, version=version)] if bundled else []
+    return rollout.phases(
+        arguments, coordinator, step, restarts=[component], require_healthy=True, before=before, after=after
+    )
+
+
+def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Return the hosts to roll back after a stopped upgrade, if the requested version is the cluster's current one."""
+    record, component = coordinator.records.require_cluster(), arguments.component
+    own = record.cluster.kubernetes_version
+    if arguments.version != record.overrides.get(component, own):
+        return []
+    ahead = [
+        host.name for host in coordinator.hosts.members() if host.overrides.get(component, own) != arguments.version
+    ]
+    ahead = [name for name in ahead if component != "etcd" or coordinator.publisher.spec(name).is_control_plane]
+    return sorted(ahead, key=lambda name: not healthy(coordinator, name))
+
+
+def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
+    record, version = coordinator.records.require_bootstrapped_cluster(), arguments.version
+    check_rollout(arguments, coordinator)
+    if arguments.skipped:
+        raise Refused(
+            f"cannot skip {', '.join(arguments.skipped)} in a component upgrade",
+            "bring the host back online, or remove it with `kfctl node remove`",
+        )
+    if record.upgrade is not None and not record.upgrade.done:
+        raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")
+    if arguments.component == "containerd":
+        _check_containerd(arguments, coordinator)
+    if not is_override(arguments.component, version):
+        return
+    own, component = record.cluster.kubernetes_version, arguments.component
+    coordinator.bundles.require_signed(str(parse(version)), () if version == own else record.cluster.trusted_keys)
+    if version_overrides.source(coordinator.bundles, own, {component: version}, component) != version:
+        rule = (
+            f"a newer {component}"
+            if component != "kubelet"
+            else "a newer patch release of the API servers' minor version"
+        )
+        raise Refused(
+            f"cannot use {component} from bundle {version} in a {own} cluster (expected {rule})",
+            "run `kfctl bundle list` to list the bundles",
+        )
+    if component == "etcd":
+        coordinator.records.require_stacked_etcd()
+        if blocker := version_overrides.etcd_blocker(*_etcd(arguments, coordinator)):
+            raise Refused(blocker, "run `kfctl bundle list` to see the etcd version of each bundle")
+        version_overrides.require_etcd_flags(record.cluster, coordinator.bundles.get(version).etcd_version)
+        coordinator.bundles.restore_tool(version)
+        if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
+            coordinator.bundles.require_binaries(version, ["etcd"])
+
+
+def _check_containerd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
+    version, bundled = arguments.version, runtimes.is_bundle_version(arguments.version)
+    if not bundled and not PACKAGE_VERSION.fullmatch(version):
+        raise InvalidInput(f"invalid package version {version!r}", "use a version such as 1.7.27-1")
+    if not any(runtimes.is_affected(coordinator, name, version) for name in arguments.hosts):
+        raise Refused(
+            f"no host uses containerd from a {'bundle' if bundled else 'package'}",
+            "specify a package version, such as 1.7.27-1" if bundled else "specify a version from `kfctl bundle list`",
+        )
+    kubernetes = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
+    target = version_of("containerd", coordinator.bundles.artifacts(version)) if bundled else version.split(":")[-1]
+    if required := unmet_requirement(kubernetes, target):
+        raise Refused(f"cannot use containerd {target} with Kubernetes {kubernetes}", f"use containerd {required}")
+
+
+def _etcd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, str]:
+    """Return the current and target etcd versions. The oldest member determines the storage format."""
+    bundles, own = coordinator.bundles, coordinator.records.require_cluster().cluster.kubernetes_version
+    members = (
+        version_overrides.etcd_version(bundles, own, host.overrides) for host in coordinator.hosts.control_planes()
+    )
+    return min(members, key=version_overrides.etcd_sort_key), bundles.get(arguments.version).etcd_version
+
+
+def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    if arguments.component == "containerd":
+        others = [name for name in arguments.hosts if not runtimes.is_affected(coordinator, name, arguments.version)]
+        source = "a package" if runtimes.is_bundle_version(arguments.version) else "a bundle"
+        return (f"{format_names(others)}: containerd is from {source}, and is not upgraded",) if others else ()
+    if arguments.component != "etcd":
+        return ()
+    found = [version_overrides.etcd_warning(*_etcd(arguments, coordinator))]
+    return (*filter(None, found), *downtime_warning(coordinator))
+
+
+def begin(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
+    coordinator.publisher.update_cluster(health_baseline=None)
+    restart.request_restart(coordinator, arguments.component)
+
+
+def ended(coordinator: Coordinator) -> None:
+    """Stop hosts from retrying the package installation, and clean up after the rollout."""
+    rollout.ended(coordinator)
+    end_smoke_tests(coordinator)
+    for host in coordinator.hosts.members():
+        coordinator.publisher.update_host(host.name, containerd="")
+
+
+def title(arguments: ComponentUpgradeArguments) -> str:
+    named = arguments.component != "kubelet" and is_override(arguments.component, arguments.version)
+    source = "the version in bundle " if named else ""
+    return f"Upgrade {arguments.component} to {source}{arguments.version}"
+
+
+OPERATION_TYPE = OperationType(
+    name="upgrade-component",
+    arguments=ComponentUpgradeArguments,
+    title=title,
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=rollout.resolve,
+    check=check,
+    begin=begin,
+    rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
+    ended=ended,
+    warnings=warnings,
+)
+
+
+def is_override(component: str, version: str) -> bool:
+    """Return whether the component comes from the bundle `version`, and not from a package of that version."""
+    return component != "containerd" or runtimes.is_bundle_version(version)
+
+
+@dataclass(frozen=True)
+class UpgradeComponent(ChangeHosts):
+    """Upgrade the component on all `hosts` at once. Drain first, except for etcd. `requested_at` names the restart."""
+
+    component: str = ""
+    version: str = ""
+    requested_at: str = ""
+    settings: DrainSettings = field(default_factory=DrainSettings)
+    name: ClassVar[str] = "upgrade-component"
+    deadline: ClassVar[float] = 86400.0
+
+    @property
+    def title(self) -> str:
+        if self.component == "etcd":
+            return f"Upgrade etcd on {format_names(self.hosts)}"
+        return f"Drain {format_names(self.hosts)} and upgrade {self.component} to {self.version}"
+
+    @property
+    def change_id(self) -> str:
+        return f"upgrade {self.component} {self.version}"
+
+    @property
+    def stops_etcd(self) -> bool:
+        return self.component == "etcd"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        if host.restarts.get(self.component) == self.requested_at or host.overrides.get(self.component) == self.version:
+            return {}
+        overrides = {self.component: self.version} if is_override(self.component, self.version) else {}
+        if self._is_unaffected(coordinator, host.name):
+            return {"overrides": {**host.overrides, **overrides}} if overrides else {}
+        restarts = {**host.restarts, self.component: self.requested_at}
+        return {"overrides": {**host.overrides, **overrides}, "restarts": restarts, "containerd": ""}
+
+    def _is_unaffected(self, coordinator: Coordinator, name: str) -> bool:
+        return self.component == "containerd" and not runtimes.is_affected(coordinator, name, self.version)
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
+        return await stable(coordinator, name, version)
+
+    async def finish(self, coordinator: Coordinator, name: str) -> str:
+        return await return_to_service(coordinator, name)
+
+    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str:
+        if not is_override(self.component, self.version):
+            return f"the package manager has replaced {self.component}"
+        if self.component != "etcd":
+            return ""
+        record, bundles = coordinator.records.require_cluster(), coordinator.bundles
+        old = version_overrides.etcd_version(bundles, record.cluster.kubernetes_version, record.overrides)
+        return version_overrides.etcd_revert_blocker(old, bundles.get(self.version).etcd_version)
+
+    def hint(self, coordinator: Coordinator) -> str:
+        record = coordinator.records.require_cluster()
+        bundle = record.overrides.get(self.component, record.cluster.kubernetes_version)
+        old = bundle if is_override(self.component, self.version) else "VERSION"
+        return f"to return every host to the previous version, run `kfctl upgrade component {self.component} {old}`"
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        coordinator.hosts.require_unpaused(host.name)
+        if self._is_unaffected(coordinator, host.name):
+            return ""
+        if self.component == "etcd":
+            return await host_health.may_stop(coordinator, host.name, "etcd")
+        if not host.containerd:
+            wait = await cordon.vacate(coordinator, host.name, self.settings)
+            # etcd keeps running, so do not transfer its leadership, which could fail a write.
+            if not wait and host.etcd is not None:
+                wait = await health_gates.etcd(coordinator, HealthBaseline())
+            if wait or is_override(self.component, self.version):
+                return wait
+        coordinator.publisher.update_host(host.name, containerd=self.version)
+        wait = host_health.not_converged(coordinator, host.name)
+        status = coordinator.sessions.session(host.name).status
+        failures = status.pending_with(PACKAGE_INSTALL_FAILED) if status else ()
+        if failures and status and status.observed_generation == coordinator.publisher.spec(host.name).generation:
+            hint = (
+                f"run `apt-cache madison containerd` or `dnf list --showduplicates 'containerd*'` on {host.name} "
+                "to list the available versions"
+            )
+            raise KubefortError(f"{host.name}: {failures[0].message}", hint)
+        return wait
+
+
+@dataclass(frozen=True)
+class RecordComponent(Phase):
+    """Store the version override, so that hosts that join later get it too."""
+
+    component: str = ""
+    version: str = ""
+    name: ClassVar[str] = "record-component"
+
+    @property
+    def title(self) -> str:
+        return f"Record that {self.component} comes from bundle {self.version}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        overrides = {**coordinator.records.require_cluster().overrides, self.component: self.version}
+        with coordinator.publisher.transaction():
+            coordinator.publisher.update_cluster(overrides=overrides)
+            for host in coordinator.records.hosts():
+                if not host.joined:  # its join waits for this operation
+                    coordinator.publisher.update_host(host.name, overrides=overrides)
+        return DONE

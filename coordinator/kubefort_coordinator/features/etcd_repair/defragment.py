@@ -1,0 +1,23 @@
+"""The defragment operation: compact etcd, defragment one member at a time, and clear the NOSPACE alarm."""
+
+from __future__ import annotations
+
+from kubefort.model.etcd_operation import DefragmentEtcdArguments
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.features.etcd_repair.defragment_phases import ClearAlarm, CompactEtcd, DefragmentEtcd
+
+
+def check(_: DefragmentEtcdArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if there is no cluster with stacked etcd."""
+    coordinator.records.require_stacked_etcd()
+
+
+OPERATION_TYPE = OperationType(
+    name="defragment-etcd",
+    arguments=DefragmentEtcdArguments,
+    title=lambda arguments: "Defragment etcd",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, coordinator: (CompactEtcd(), DefragmentEtcd(), ClearAlarm()),
+    check=check,
+)

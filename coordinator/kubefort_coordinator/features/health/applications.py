@@ -1,0 +1,103 @@
+"""Watch for signs that applications do not work, and then start a connectivity check (docs/concepts/connectivity.md).
+
+A sign is cheap and often wrong, so only the check decides. Each sign starts one check: an idle cluster starts no pods.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Hashable
+
+from kubefort.errors import KubefortError
+from kubefort.system import log
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.health import cluster, pod_events
+from kubefort_coordinator.features.health.connectivity import check, findings, objects
+
+LOG = log.get("applications")
+
+POLL_S, READ_S = 3.0, 45.0
+HOSTS_PER_S = 100
+"""Makes both intervals longer in a large cluster."""
+LASTING_S = 12.0
+"""An agent checks again within 10 s, so a sign that lasts this long was seen twice."""
+MIN_PAUSE_S, MAX_PAUSE_S, MAX_BUSY_PAUSE_S = 10.0, 60.0, 300.0
+"""Between checks. The pause doubles for as long as a node has a failure, or is too slow."""
+
+
+class Controller:
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._signs: dict[tuple[str, Hashable], float] = {}  # (node or "", sign) → since when; inf once checked
+        self._from_api: set[tuple[str, Hashable]] = set()
+        self._read_at, self._checked_at, self._pause = coordinator.monotonic() - READ_S + MIN_PAUSE_S, -math.inf, 0.0
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S + len(self._coordinator.records.hosts()) / HOSTS_PER_S / 5)
+            try:
+                await self.step()
+            except KubefortError as error:
+                LOG.debug("cannot check the applications", error=error.message)
+            except Exception:  # the owner's objects can have any shape
+                LOG.exception("cannot check the applications")
+
+    async def step(self) -> None:
+        """Read the API and check nodes, as far as each is due. Raises the client's errors."""
+        coordinator, record = self._coordinator, self._coordinator.records.cluster()
+        if record is None or not record.bootstrapped or record.unconfirmed or record.data_problem:
+            return
+        interval = READ_S + len(coordinator.records.hosts()) / HOSTS_PER_S
+        if coordinator.monotonic() - self._read_at >= interval:
+            self._read_at = coordinator.monotonic()
+            await self._read_api(2 * interval)
+        if names := self._due():
+            results = await check.run(coordinator, names, check.BACKGROUND)
+            for each in (each for each in self._signs if each[0] in names or not each[0]):
+                if self._signs[each] == math.inf and not (each[0] in results if each[0] else results):
+                    self._signs[each] = coordinator.monotonic()
+            self._checked_at = coordinator.monotonic()
+            kinds = {fault.kind for each in coordinator.connectivity.by_node.values() for fault in each.open}
+            longest = MAX_PAUSE_S if "failed" in kinds else MAX_BUSY_PAUSE_S
+            self._pause = min(max(MIN_PAUSE_S, 2 * self._pause), longest) if kinds else 0.0
+
+    async def _read_api(self, recent_s: float) -> None:
+        coordinator, results = self._coordinator, self._coordinator.connectivity
+        found = await cluster.check_api(coordinator, "background")
+        coordinator.api_problems = found.problems
+        failed = pod_events.not_started(found.events, coordinator.clock(), recent_s)
+        self._from_api = {(node, uid) for uid, node in failed.items()}
+        self._from_api |= {("", coordinator.core.edits)} if coordinator.core.edits else set()
+        if results.has_leftovers:
+            await objects.delete(coordinator.kubernetes(), results.runs)
+            results.has_leftovers = False
+
+    def _due(self) -> list[str]:
+        """Return the nodes to check now, the most suspect first."""
+        coordinator, now = self._coordinator, self._coordinator.monotonic()
+        names, results, signs = check.in_service(coordinator), findings.current(coordinator), {*self._from_api}
+        for name in names:
+            if (session := coordinator.sessions.session(name)).connections and (status := session.status):
+                signs |= {(name, status.doubtful_since)} if status.doubtful_since else set()
+                signs |= {(name, each.name) for each in status.checks or () if each.severity == "error"}
+        self._signs = {each: self._signs.get(each, now - LASTING_S * (each in self._from_api)) for each in signs}
+        new = [each for each, since in self._signs.items() if now - since >= LASTING_S]
+        held = (host.name for host in coordinator.hosts.members() if host.cordon and host.cordon.needs)
+        again = [
+            *(name for name in held if name not in results),
+            *(name for name in names if name in results and results[name].open),
+        ]
+        waited = now - self._checked_at
+        if not (new and waited >= MAX_PAUSE_S / 2) and not (again and waited >= max(MIN_PAUSE_S, self._pause)):
+            return []
+        suspects = {name for name, _ in new}
+        due = [
+            *filter(suspects.__contains__, names),
+            *again,
+            *(check.by_age(coordinator, names) if "" in suspects else ()),
+        ]
+        due = [*dict.fromkeys(due)][: check.SAMPLE]
+        self._signs |= {each: math.inf for each in new if each[0] in due or each[0] not in names}
+        return due

@@ -1,0 +1,178 @@
+"""Run the checks that go through the Kubernetes API, and weigh the hosts' DNS failures against their result."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+from kubefort.errors import KubefortError, TimedOut
+from kubefort.model.document import Object
+from kubefort.model.health import Problem, Reason
+from kubefort.system.retry import within
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util import background
+from kubefort_coordinator.features.addons import drift
+from kubefort_coordinator.features.addons import own_objects as core
+from kubefort_coordinator.features.addons import readiness as addons
+from kubefort_coordinator.features.addons.readiness import COREDNS, SYSTEM, AddonState
+from kubefort_coordinator.features.health import extensions, nodes, pod_events
+from kubefort_coordinator.features.health.network import check_pod_subnets, check_policies, has_enforcer
+
+REQUEST_TIMEOUT_S = 4.0
+"""For one request to one API server; the client then tries the next server."""
+API_TIMEOUT_S = 18.0
+"""For all API requests of a check. kfctl waits 30 s for the result."""
+EDITS_TIMEOUT_S = 2.0
+STAGGER_S = 0.1
+"""The head start of each API server over the next, when looking for one that is ready."""
+
+
+class ApiResult(NamedTuple):
+    """`timed_out` means that the only problem is that the API did not answer in time."""
+
+    states: Sequence[AddonState]
+    problems: Sequence[Problem]
+    timed_out: bool = False
+    events: Sequence[Object] = ()
+
+
+Depth = Literal["quick", "thorough", "background"]
+"""A quick check takes evictions and deleted permissions from the background, which leaves out the owner's add-ons."""
+
+
+async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
+    """Check the essential add-ons; with `node`, only the pods that it needs. Raises the client's errors."""
+    api, installed = _client(coordinator), addons.installed(coordinator, essential=True)
+    return await asyncio.gather(*(addons.check(api, addon, node) for addon in installed))
+
+
+async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResult:
+    """Check the nodes, the add-ons, the API's extensions and the network policies. Returns within API_TIMEOUT_S."""
+    members = [host.name for host in coordinator.hosts.members()]
+    known = {host.name for host in coordinator.records.hosts()}
+    away = {name for name in members if not coordinator.sessions.session(name).connections}
+
+    async def of_owner(api: KubernetesClient, network: str) -> list[Problem]:
+        if depth == "background":
+            return []
+        policies, _ = await asyncio.gather(check_policies(api, network), drift.check(coordinator, api))
+        subnets = check_pod_subnets(coordinator.records.require_cluster().cluster, len(known))
+        return [*drift.problems(coordinator), *policies, *subnets]
+
+    async def read_events(api: KubernetesClient) -> list[Object]:
+        with contextlib.suppress(TimedOut):  # the API server has no cache for them
+            return await pod_events.read(api) if depth != "quick" else []
+        return []
+
+    async def read() -> ApiResult:
+        api, network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
+        installed, pressured = (
+            addons.installed(coordinator, essential=depth == "background"),
+            coordinator.pressured_nodes,
+        )
+        states, of_nodes, owned, extended, events, _ = await asyncio.gather(
+            asyncio.gather(*(addons.check(api, addon, away=away) for addon in installed)),
+            nodes.check_nodes(api, members, known, external=network == "external", pressured=pressured, away=away),
+            of_owner(api, network),
+            extensions.check(api),
+            read_events(api),
+            core.check(coordinator, api, permissions=depth != "quick"),
+        )
+        missing = {*map(str, coordinator.core.missing)}
+        workloads = (state.problem for state in states if state.problem and str(state.addon) not in missing)
+        evicted = [*pod_events.evictions(events, coordinator.clock())]
+        if depth == "quick":
+            evicted = [each for each in coordinator.api_problems if each.reason == Reason.PODS_EVICTED]
+        found = [*of_nodes, *evicted, *core.problems(coordinator.core.missing), *extended, *owned, *workloads]
+        return ApiResult(states, found, events=events)
+
+    async def read_or_repeat() -> ApiResult:
+        with contextlib.suppress(TimedOut):
+            return await read()
+        return await read()
+
+    if not members:
+        return ApiResult([], [])
+    try:
+        return await within(API_TIMEOUT_S, read_or_repeat())
+    except (KubefortError, TimeoutError) as error:
+        detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
+        message = "nodes and add-ons could not be checked through the Kubernetes API"
+        problem = Problem(Reason.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")
+        return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
+
+
+async def ready_client(coordinator: Coordinator) -> KubernetesClient:
+    """Return a client that begins with the first API server to say that it is ready, and not with a dead one."""
+    names = [host.name for host in coordinator.hosts.control_planes()]
+    names.sort(key=lambda name: not coordinator.sessions.session(name).connections)
+
+    async def if_ready(position: int, name: str) -> str:
+        await asyncio.sleep(position * STAGGER_S)
+        return name if (await _client(coordinator, name).ready())[0] else ""
+
+    attempts = [background.start(if_ready(*each)) for each in enumerate(names)] if len(names) > 1 else []
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            if first := await attempt:
+                return _client(coordinator, *dict.fromkeys((first, *names)))
+    finally:
+        for each in attempts:
+            each.cancel()
+    return _client(coordinator)
+
+
+async def with_edits(coordinator: Coordinator, problems: Sequence[Problem]) -> Sequence[Problem]:
+    """Name the edits that may explain failures of DNS and Services, if the API answers in time."""
+    with contextlib.suppress(KubefortError, TimeoutError):
+        return await within(EDITS_TIMEOUT_S, core.with_edits(coordinator, _client(coordinator), problems))
+    return problems
+
+
+async def downgrade_dns_failures(
+    coordinator: Coordinator, states: Sequence[AddonState], problems: Sequence[Problem]
+) -> list[Problem]:
+    """Turn DNS failures into warnings if a failed query from a host does not show that anything is broken."""
+    coredns = next((state for state in states if state.addon == COREDNS), None)
+    found = []
+    for problem in problems:
+        if coredns is not None and (note := await _dns_exception(coordinator, coredns, problem.reason)):
+            problem = msgspec.structs.replace(problem, severity="warning", detail=f"{problem.detail}; {note}")
+        found.append(problem)
+    return found
+
+
+async def _dns_exception(coordinator: Coordinator, coredns: AddonState, reason: str) -> str:
+    if reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED):
+        return ""
+    if coredns.ready is None and any(host.adopted for host in coordinator.hosts.members()):
+        return "this adopted cluster has no CoreDNS Deployment"
+    network = coordinator.records.require_cluster().cluster.pod_network
+    if reason != Reason.DNS_TIMEOUT or not coredns.ready:
+        return ""
+    if network == "external" or await _has_network_policies(coordinator, routed=network == "routed"):
+        return "CoreDNS is ready, and a network policy may block queries from hosts, so test DNS from a pod"
+    return ""
+
+
+async def _has_network_policies(coordinator: Coordinator, *, routed: bool) -> bool:
+    """The routed pod network enforces them only with an add-on."""
+
+    async def read(api: KubernetesClient) -> bool:
+        policies = await api.list("NetworkPolicy", SYSTEM, "networking.k8s.io/v1")
+        return bool(policies) and (not routed or await has_enforcer(api))
+
+    try:
+        return await within(REQUEST_TIMEOUT_S, read(_client(coordinator)))
+    except (KubefortError, TimeoutError):
+        return False  # the DNS failure stays an error
+
+
+def _client(coordinator: Coordinator, *hosts: str) -> KubernetesClient:
+    api = coordinator.kubernetes(*hosts)
+    api.timeout = REQUEST_TIMEOUT_S
+    return api

@@ -1,0 +1,76 @@
+"""Put the results of connectivity checks into words: one finding for each fault, with all nodes that have it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kubefort.model.connectivity import Step
+from kubefort.model.health import Problem, Reason
+from kubefort.model.text import duration
+from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util.text import format_names
+
+RECENT_S = 30.0
+"""An older result says how old it is."""
+
+_ROUTES = "on {host}: ip route; nft list ruleset    # check the routes to pods, and the firewalls on the way"
+_PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide    # read the log of the one on {host}"
+_DNS = "kubectl -n kube-system logs -l k8s-app=kube-dns"
+_RUNTIME = "on {host}: correct what the kubelet's error names\nkfctl logs containerd --host {host} --tail 50"
+_CONTROL_PLANE = (
+    "kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations    # repair or delete one that fails\n"
+    "kfctl logs kube-scheduler --tail 50\nkfctl logs kube-controller-manager --tail 50"
+)
+_STEPS: Mapping[Step, tuple[Reason, str, str, str]] = {
+    # the reason, what is tried, what is wrong if that fails, and what to run
+    "create": (Reason.POD_NOT_CREATED, "new pods", "new pods or Services cannot be created", _CONTROL_PLANE),
+    "start": (Reason.POD_CANNOT_START, "the start of a pod", "a new pod does not start on {}", _RUNTIME),
+    "pod": (Reason.POD_UNREACHABLE, "traffic between pods", "pods on {} are cut off from other nodes", _ROUTES),
+    "service": (Reason.NEW_SERVICE_UNREACHABLE, "a new Service", "pods on {} do not reach a new Service", _PROXY),
+    "dns": (Reason.POD_DNS_FAILED, "DNS in a pod", "pods on {} cannot resolve the name of a new Service", _DNS),
+    "host-port": (Reason.HOST_PORT_UNREACHABLE, "a host port", "host ports do not work on {}", _ROUTES),
+}
+
+
+def current(coordinator: Coordinator) -> dict[str, Result]:
+    """Return the stored results that still describe their nodes, and forget the others."""
+    results = coordinator.connectivity.by_node
+    for name, result in [*results.items()]:
+        session = coordinator.sessions.session(name) if coordinator.records.host(name) else None
+        if not (session and session.connections and session.status and session.status.boot_id == result.boot_id):
+            del results[name]
+    return results
+
+
+def problems(results: Mapping[str, Result], now: float, *, unchecked: bool = True) -> list[Problem]:
+    """Report the first step that has failed on each node. With `unchecked`, other nodes get a warning for theirs."""
+    groups: dict[tuple[Step, str, str], dict[str, Fault]] = {}
+    for name, result in sorted(results.items()):
+        failed = [each for each in result.faults if each.kind == "failed"]
+        for fault in (failed or (result.faults if unchecked else ()))[:1]:
+            groups.setdefault((fault.step, fault.kind, fault.cause), {})[name] = fault
+    found = []
+    for faults in groups.values():
+        age = now - results[next(iter(faults))].at
+        found.append(problem(faults, f" (checked {duration(age)} ago)" if age > RECENT_S else ""))
+    return sorted(found, key=lambda each: each.severity != "error")
+
+
+def problem(faults: Mapping[str, Fault], suffix: str = "") -> Problem:
+    """Return the finding for nodes that have the same fault, with the details of the first."""
+    host, fault = next(iter(faults.items()))
+    reason, tried, wrong, command = _STEPS[fault.step]
+    names, hosts = format_names([*faults]), () if fault.step == "create" else tuple(faults)
+    detail = (f"on {host}, {fault.cause}; " if fault.cause else "") + fault.detail + suffix
+    if fault.kind != "failed":
+        command = "kfctl doctor    # check again" if fault.kind == "slow" else "nothing, if that is intended"
+        what = f"not checked on {names}: {tried}"
+        return Problem(Reason.CONNECTIVITY_NOT_CHECKED, what, detail, command, hosts, "warning", fault.step)
+    commands = (
+        ["on {host}: remove the cause that is named above"] if fault.cause and fault.step != "service" else [command]
+    )
+    commands += ["kfctl node drain {host}    # meanwhile, moves its pods to other nodes"] if len(hosts) == 1 else []
+    return Problem(
+        reason, wrong.format(names), detail, "\n".join(commands).format(host=host), hosts, subject=fault.step
+    )

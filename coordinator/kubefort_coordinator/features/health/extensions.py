@@ -1,0 +1,85 @@
+"""Report the aggregated APIs and the admission webhooks that Kubernetes itself knows to be unavailable."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+from kubefort.model.document import Object
+from kubefort.model.health import Problem, Reason
+from kubefort.model.text import one_line
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.util.text import argument
+
+MAX_SERVICES = 50
+_WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
+
+
+async def check(api: KubernetesClient) -> list[Problem]:
+    """Raises the client's errors."""
+    services, *configurations = await asyncio.gather(
+        api.list("APIService", "", "apiregistration.k8s.io/v1", labels="!kube-aggregator.kubernetes.io/automanaged"),
+        *(api.list(kind, "", "admissionregistration.k8s.io/v1") for kind in _WEBHOOKS),
+    )
+    users: dict[tuple[str, str], dict[tuple[str, str], bool]] = {}
+    for kind, listed in zip(_WEBHOOKS, configurations, strict=True):
+        for owner, hook in ((each, hook) for each in listed for hook in each.get("webhooks") or ()):
+            if hook.get("rules") and (service := hook["clientConfig"].get("service")):
+                own, key = (
+                    users.setdefault((service["namespace"], service["name"]), {}),
+                    (kind, owner["metadata"]["name"]),
+                )
+                own[key] = own.get(key, False) or hook.get("failurePolicy") != "Ignore"
+    found = [problem for each in services for problem in _api_service(each)]
+    for (namespace, name), own in [*users.items()][:MAX_SERVICES]:
+        if why := await _unavailable(api, namespace, name):
+            found.append(_webhooks(namespace, name, why, own))
+    return found
+
+
+def _api_service(found: Object) -> Iterator[Problem]:
+    name, namespace = found["metadata"]["name"], (found["spec"].get("service") or {}).get("namespace", "")
+    for condition in (found.get("status") or {}).get("conditions") or ():
+        if (condition["type"], condition["status"]) == ("Available", "False"):
+            yield Problem(
+                Reason.API_SERVICE_UNAVAILABLE,
+                f"APIService {name} is unavailable, so discovery fails and namespaces cannot be deleted",
+                one_line(condition.get("message", ""), 400),
+                f"kubectl -n {argument(namespace)} get pods    # repair its server\n"
+                f"kubectl delete apiservice {argument(name)}    # only if its server was removed for good",
+                subject=name,
+            )
+
+
+async def _unavailable(api: KubernetesClient, namespace: str, name: str) -> str:
+    """Return why a Service cannot answer, or ""."""
+    if (service := await api.get("Service", name, namespace)) is None:
+        return "does not exist"
+    with contextlib.suppress(ApiError):  # before 1.21
+        slices = await api.list("EndpointSlice", namespace, "discovery.k8s.io/v1", f"kubernetes.io/service-name={name}")
+        ready = (
+            one.get("conditions", {}).get("ready") is not False
+            for each in slices
+            for one in each.get("endpoints") or ()
+        )
+        return "" if service["spec"].get("type") == "ExternalName" or any(ready) else "has no ready pod"
+    return ""
+
+
+def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], bool]) -> Problem:
+    """`users` are the configurations that call the Service, and whether they reject requests without it."""
+    rejects, names = any(users.values()), ", ".join(f"{kind} {each}" for kind, each in users)
+    effect = "the requests that they match are rejected" if rejects else "requests pass without them"
+    deletions = (f"kubectl delete {kind.lower()} {argument(each)}" for kind, each in users)
+    return Problem(
+        Reason.WEBHOOK_UNAVAILABLE,
+        f"the webhooks of {names} are unavailable",
+        f"the Service {namespace}/{name} {why}, so {effect}",
+        "\n".join((
+            f"kubectl -n {argument(namespace)} get services,pods    # repair the webhooks' server",
+            *(f"{each}    # only if its server was removed for good" for each in deletions),
+        )),
+        severity="error" if rejects else "warning",
+        subject=f"{namespace}/{name}",
+    )  # fmt: skip

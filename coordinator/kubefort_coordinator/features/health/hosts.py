@@ -1,0 +1,194 @@
+"""Ask agents to check their hosts now, and turn their answers into problems."""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kubefort.model import health, tunnel
+from kubefort.model.health import HostHealth, Problem, Reason
+from kubefort.model.status import Check
+from kubefort.model.text import one_line
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util import background
+from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.util.text import format_names
+
+SILENT_ERROR_S = 10.0
+"""An agent that has not even acknowledged a check for this long is not just slow. Its stream ends after 15 s."""
+IDLE_SILENT_ERROR_S = 3.0
+"""The same in a small fleet in which no host is busy."""
+ANSWER_TIMEOUT_S = 12.0
+SILENT_TIMEOUT_S = 0.2
+"""For a host that has still not answered an earlier check."""
+AT_ONCE = 128
+"""This limits the load on the coordinator and on CoreDNS."""
+SLOWER = 3.0
+"""A host is late only if it takes this many times the median of the others, which grows with the load."""
+POLL_S = 0.02
+FAIR_SHARE = 0.2
+"""A host that had less than this share of the total time is not slow, and counts as not asked."""
+
+_DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
+_PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
+_FIREWALL = "on {host}: ip route; nft list ruleset    # check the routes to pods, and the firewall"
+_STALE = "kfctl nodes    # a host that is paused or disconnected does not accept the tunnel from new hosts"
+_AGENT_LOGS = "kfctl logs kubefort-agent --host {host}"
+_TEXTS: dict[str, tuple[str, str]] = {
+    # the reasons that an agent may report: message, command
+    Reason.CHECK_FAILED: ("the agent could not run its health check", _AGENT_LOGS),
+    Reason.DNS_TIMEOUT: ("cluster DNS does not respond", f"{_DNS}\n{_FIREWALL}"),
+    Reason.UNKNOWN: ("a check got no answer in time, probably because of the load", "on {host}: uptime; top"),
+    Reason.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
+    Reason.LOCAL_DNS_FAILED: (
+        "the DNS server in kubelet's clusterDNS setting fails",
+        "kubectl -n kube-system get pods -o wide    # install or repair the node-local DNS cache",
+    ),
+    Reason.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
+    Reason.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
+    Reason.TUNNEL_BLOCKED: (
+        "the tunnel to pods on other subnets is blocked",
+        f"allow UDP port {tunnel.PORT} between all hosts, both ways, on routers and in host firewalls\n{_STALE}",
+    ),
+    Reason.TUNNEL_MTU: (
+        "the MTU between the subnets is too small for the tunnel",
+        "raise the MTU of the links between the subnets, or lower that of the hosts' interfaces to match",
+    ),
+    Reason.TUNNEL_NOT_CHECKED: (
+        "the tunnel to pods on other subnets could not be checked",
+        "on {host}: ping the hosts on other subnets; check the routes and the firewalls between the subnets",
+    ),
+    Reason.RUNTIME_UNHEALTHY: ("the container runtime does not respond", "kfctl doctor {host}"),
+    Reason.CONTAINERD_CONFIG: (
+        "containerd's configuration lacks settings that the cluster needs",
+        "on {host}: containerd config dump    # shows the effective configuration",
+    ),
+    Reason.CONTAINERD_DROP_IN: (
+        "a drop-in overrides containerd's configuration",
+        "on {host}: move the drop-in's settings into containerd's main configuration file",
+    ),
+    Reason.CONTAINERD_NOT_CHECKED: ("containerd's configuration was not checked", "on {host}: containerd config dump"),
+    Reason.NO_SERVICE_ROUTE: (
+        "cluster DNS and Services were not checked: no route to the service subnet",
+        "on {host}: ip route    # add a default route, or a route to the service subnet",
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    """The least seconds to wait for a late host once half of the others have answered. Until then, none is late.
+
+    Attributes:
+        silent_s: For a host that has not acknowledged the question.
+        checking_s: For a host that has.
+        limit_s: The most seconds to wait for any host, whatever the others do.
+        total_s: The most seconds for all hosts together.
+    """
+
+    silent_s: float = math.inf
+    checking_s: float = math.inf
+    limit_s: float = math.inf
+    total_s: float | None = None
+
+
+@dataclass
+class Answers:
+    """Hosts by the outcome of asking them. `skipped` had no turn in time. Disconnected hosts appear in no field."""
+
+    answered: dict[str, HostHealth] = field(default_factory=dict)
+    timed_out: list[str] = field(default_factory=list)
+    checking: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
+
+
+async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts = Timeouts()) -> Answers:
+    """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
+    answers, durations, checks = Answers(), list[float](), coordinator.health_checks
+    asked = [name for name in names if coordinator.sessions.session(name).connections]
+    asked_at: dict[str, float] = {}
+
+    def usual() -> float:
+        """Return the seconds after which a host is late compared with the others."""
+        enough = durations and 2 * len(durations) >= min(len(asked) - len(answers.timed_out), AT_ONCE)
+        return SLOWER * durations[len(durations) // 2] if enough else math.inf
+
+    async def one(name: str) -> None:
+        began = asked_at[name] = time.monotonic()
+        question = background.start(checks.ask(name, None, ANSWER_TIMEOUT_S, SILENT_TIMEOUT_S))
+        while not (await asyncio.wait({question}, timeout=POLL_S))[0]:
+            now, since = time.monotonic(), checks.silent.get(name)
+            waited, late = now - began, usual()
+            # The silence of a host counts from the first question that it missed, perhaps that of an earlier caller.
+            if since is not None and now - since >= timeouts.silent_s and waited >= max(late, SILENT_TIMEOUT_S):
+                return answers.timed_out.append(name)
+            if waited >= timeouts.limit_s or (since is None and waited >= max(late, timeouts.checking_s)):
+                return answers.checking.append(name)
+        try:
+            answers.answered[name] = question.result()
+        except TimeoutError:
+            return answers.timed_out.append(name)
+        return bisect.insort(durations, time.monotonic() - began)
+
+    outcome = await fan_out(asked, one, timeout=None, at_once=AT_ONCE, total=timeouts.total_s)
+    latest = time.monotonic() - FAIR_SHARE * (timeouts.total_s or 0.0)
+    answers.checking += (name for name in outcome.failures if asked_at[name] <= latest)
+    answers.skipped = [*(name for name in outcome.failures if asked_at[name] > latest), *outcome.not_asked]
+    return answers
+
+
+def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> list[Problem]:
+    """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
+    found, checks, now = [], coordinator.health_checks, time.monotonic()
+    stuck = {
+        name
+        for name in answers.timed_out
+        if now - checks.silent.get(name, now) >= silent_s
+        or now - checks.unanswered.get(name, now) >= health.BUSY_GRACE_S
+    }
+    if hosts := tuple(sorted({*answers.timed_out} - stuck)):
+        message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
+        detail, command = "the host may be busy; the previous result is shown", f"kfctl doctor {hosts[0]}"
+        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, command, hosts, "warning"))
+    if hosts := tuple(sorted(stuck)):
+        message = f"kubefort-agent does not respond on {format_names(hosts)}"
+        detail = "no answer to a health check, so the reported state may be out of date"
+        command = f"on {hosts[0]}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
+        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, command, hosts))
+    if hosts := tuple(sorted(answers.checking)):
+        message, command = f"the health check has not finished on {format_names(hosts)}", f"kfctl doctor {hosts[0]}"
+        detail = "a check is slow if something does not respond; the previous result is shown"
+        found.append(Problem(Reason.PENDING, message, detail, command, hosts, "warning"))
+    if hosts := tuple(sorted(answers.skipped)):
+        message, detail = f"there was no time to check {format_names(hosts)}", "the previous results are shown"
+        command = "kfctl doctor    # continues with these hosts"
+        found.append(Problem(Reason.PENDING, message, detail, command, hosts, "warning"))
+    return found
+
+
+def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
+    """Report each reason once, with all hosts that have it and the details of the first, errors before warnings."""
+    by_reason: dict[str, dict[str, Check]] = {}
+    for name in sorted(failed):
+        for check in failed[name]:
+            by_reason.setdefault(check.name, {})[name] = check
+    found = []
+    for reason, checks in by_reason.items():
+        hosts = tuple(sorted(checks, key=lambda name: checks[name].severity != "error"))
+        message, command = _TEXTS.get(reason, (f"the check {reason} fails", _AGENT_LOGS))
+        first, command = checks[hosts[0]], command.format(host=hosts[0])
+        found.append(
+            Problem(
+                Reason(reason) if reason in _TEXTS else Reason.HOST_CHECK_FAILED,
+                f"{message} on {format_names(hosts)}",
+                one_line(first.message, 400),
+                command,
+                hosts,
+                first.severity,
+            )
+        )
+    return found

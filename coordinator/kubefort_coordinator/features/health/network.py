@@ -1,0 +1,89 @@
+"""Check that the cluster has a network plugin, pod CIDRs for more hosts, and something that enforces its policies."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kubefort.model.cluster import Cluster
+from kubefort.model.document import Object
+from kubefort.model.health import Problem, Reason
+from kubefort_coordinator.core.checks.pod_subnets import NO_POD_CIDR, capacities
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.util.text import format_names
+
+PLUGIN_NOT_READY = "NetworkPluginNotReady"
+"""The reason that the container runtime gives (CRI), which kubelet copies into the message of the Ready condition."""
+
+ENFORCERS = (
+    *("calico-node", "calico/node", "cilium-agent", "cilium/cilium", "kube-router", "kube-network-policies"),
+    *("antrea-agent", "kube-ovn", "ovnkube", "weave-npc", "aws-network-policy-agent", "azure-npm"),
+)
+"""Parts of the container or image names of the node agents that implement NetworkPolicy."""
+FULL_RATIO = 0.8
+"""The share of a pod subnet from which its use is reported."""
+
+
+def lacks_plugin(node: Object | None) -> bool:
+    """Return whether a Node is not Ready because its container runtime has no network configuration."""
+    conditions = (node or {}).get("status", {}).get("conditions") or ()
+    ready: Object = next((each for each in conditions if each.get("type") == "Ready"), {})
+    return ready.get("status") == "False" and PLUGIN_NOT_READY in ready.get("message", "")
+
+
+def plugin_missing(hosts: Sequence[str]) -> Problem:
+    return Problem(
+        Reason.NETWORK_PLUGIN_MISSING,
+        f"no network plugin runs on {format_names(hosts)}",
+        "with `podNetwork: external`, a node is not Ready until you install one, such as Calico, Cilium or flannel",
+        "kubectl apply -f PLUGIN.yaml    # configure it with the pod subnet that `kfctl status` shows\n"
+        "kubectl get pods --all-namespaces -o wide    # if you have installed one, check its pods",
+        tuple(hosts),
+    )
+
+
+def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
+    """Report each pod subnet that has few or no parts left for further hosts."""
+    effect = "no host can join" if cluster.pod_network == "routed" else NO_POD_CIDR
+    return [
+        Problem(
+            Reason.POD_SUBNET_LOW,
+            f"pod subnet {subnet} holds {capacity} hosts, and {hosts} are enrolled",
+            f"podSubnets cannot be changed, and once the subnet is full, {effect}",
+            "kfctl node remove NAME    # or plan a new cluster with a larger subnet",
+            severity="warning",
+        )
+        for subnet, capacity in capacities(cluster).items()
+        if hosts >= FULL_RATIO * capacity
+    ]
+
+
+def enforces_policies(daemon_set: Object) -> bool:
+    """Return whether a DaemonSet has a ready pod with a known implementation of NetworkPolicy."""
+    containers = daemon_set.get("spec", {}).get("template", {}).get("spec", {}).get("containers") or ()
+    names = " ".join(f"{each.get('name')} {each.get('image')}" for each in containers)
+    return bool(daemon_set.get("status", {}).get("numberReady")) and any(each in names for each in ENFORCERS)
+
+
+async def has_enforcer(api: KubernetesClient) -> bool:
+    """Return whether a known implementation of NetworkPolicy runs. Raises what the client raises."""
+    async for daemon_sets in api.pages("DaemonSet", api_version="apps/v1"):
+        if any(map(enforces_policies, daemon_sets)):
+            return True
+    return False
+
+
+async def check_policies(api: KubernetesClient, pod_network: str) -> list[Problem]:
+    """Report network policies that nothing enforces. Raises what the client raises."""
+    page: Sequence[Object] = ()
+    async for page in api.pages("NetworkPolicy", api_version="networking.k8s.io/v1"):  # noqa: B007 - one page is enough
+        break
+    names = [f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in page]
+    if not names or await has_enforcer(api):
+        return []
+    if pod_network == "routed":
+        cause = "`podNetwork: routed` allows all traffic between pods"
+    else:
+        cause = "no ready DaemonSet runs a known implementation, such as Calico or Cilium; flannel alone has none"
+    command = "add kube-network-policies to `addons`; see docs/tasks/addon-examples.md#kube-network-policies"
+    message = f"network policies are not enforced: {format_names(names)}"
+    return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, command, severity="warning")]

@@ -1,0 +1,153 @@
+"""Report what Kubernetes says about the Nodes: that they are not Ready, are under pressure, or accept no pods."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from kubefort.model.document import Object
+from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
+from kubefort.model.text import one_line
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, readiness
+from kubefort_coordinator.core.clients.kubernetes.node_labels import is_role_taint
+from kubefort_coordinator.core.util.text import argument, format_names
+from kubefort_coordinator.features.health.network import lacks_plugin, plugin_missing
+
+MANY = 50
+"""Of more Nodes or pods than this, only a table is read, and then SAMPLES of the objects that are not ready."""
+SAMPLES = 8
+
+_CORDONED = "node.kubernetes.io/unschedulable"
+_EVICTS = "the kubelet evicts pods and accepts no new ones"
+_CLEARS = "kfctl restart kubelet --host {0}    # afterwards; or the condition clears by itself in 5 minutes"
+_CONDITIONS = {
+    # A condition that is bad if it is true → its effect, and what to run. The last are those of node-problem-detector.
+    "DiskPressure": (
+        _EVICTS,
+        f"on {{0}}: df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail    # free disk space\n{_CLEARS}",
+    ),
+    "MemoryPressure": (_EVICTS, f"on {{0}}: ps -eo rss,comm --sort=-rss | head    # free memory\n{_CLEARS}"),
+    "PIDPressure": (
+        _EVICTS,
+        f"on {{0}}: ps -eo nlwp,pid,comm --sort=-nlwp | head    # end what has too many\n{_CLEARS}",
+    ),
+    "NetworkUnavailable": ("the node gets no new pods", "kubectl describe node {0}    # repair the network plugin"),
+    **dict.fromkeys(
+        ("KernelDeadlock", "ReadonlyFilesystem", "FrequentKubeletRestart", "FrequentContainerdRestart"),
+        ("its pods may fail", "on {0}: journalctl -p err -n 50"),
+    ),
+}
+
+
+def pressures(node: Object) -> dict[str, str]:
+    """Return the bad conditions that a Node has, with their messages."""
+    conditions = (each for each in node.get("status", {}).get("conditions") or () if each.get("status") == "True")
+    return {each["type"]: each.get("message", "") for each in conditions if each.get("type") in _CONDITIONS}
+
+
+async def check_nodes(
+    api: KubernetesClient,
+    members: Sequence[str],
+    known: Collection[str],
+    *,
+    external: bool = False,
+    pressured: Collection[str] = (),
+    away: Collection[str] = (),
+) -> list[Problem]:
+    """Report the nodes that are not Ready, for example because they have no pod network.
+
+    `known` are all hosts, including those that are still joining. Other nodes joined with kubeadm: they get a warning.
+    With `external`, the operator installs the network plugin, so its absence is a problem of its own.
+    In a large cluster, only those known to be `pressured` are read for their conditions. `away` have no agent.
+    """
+    states: dict[str, tuple[bool, str]] = {}
+    bare: set[str] = set()
+    conditions: dict[str, dict[str, str]] = {}
+    barriers: dict[str, list[Object]] = {}
+
+    def note(nodes: Sequence[Object]) -> None:
+        states.update({node["metadata"]["name"]: readiness(node) for node in nodes})
+        bare.update(node["metadata"]["name"] for node in nodes if external and lacks_plugin(node))
+        conditions.update({node["metadata"]["name"]: pressures(node) for node in nodes})
+        barriers.update({node["metadata"]["name"]: _barriers(node) for node in nodes})
+
+    if len(members) > MANY:
+        for name, status in await api.table("Node", ("Name", "Status")):
+            states[name] = (True, "") if "Ready" in status.split(",") else (False, f"the node {name} is not Ready")
+        failing = [name for name in members if name in states and not states[name][0]]
+        names = {*failing[:SAMPLES], *sorted(pressured)[:SAMPLES]}
+        note([node for node in await asyncio.gather(*(api.get("Node", name) for name in names)) if node])
+        if len(bare) == SAMPLES:
+            bare.update(failing)
+    else:
+        async for page in api.pages("Node"):
+            note(page)
+    found = [_no_schedulable_node(barriers)] if barriers and all(map(barriers.get, states)) else []
+    if hosts := tuple(name for name in members if name in bare):
+        found.append(plugin_missing(hosts))
+        members = [name for name in members if name not in bare]
+    unready = [name for name in members if name not in states or not states[name][0]]
+    for hosts in filter(None, (tuple(n for n in unready if n not in away), tuple(n for n in unready if n in away))):
+        first, on_host = hosts[0], f"on {hosts[0]}: journalctl -u kubelet -n 50"
+        logs = on_host if first in away else f"kfctl logs kubelet --host {first} --tail 50"
+        detail, command = f"the Node {first} does not exist; it returns once its agent and kubelet run", logs
+        if first in states:
+            detail, command = one_line(states[first][1]), f"kubectl describe node {first}\n{logs}"
+        found.append(
+            Problem(Reason.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, command, hosts)
+        )
+    found += _conditions(conditions)
+    if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
+        message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
+        detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
+        found.append(Problem(Reason.NODE_NOT_READY, message, detail, command, hosts, "warning"))
+    return found + await _check_serving_requests(api, {name for name in states if name not in known})
+
+
+def _conditions(by_node: Mapping[str, Mapping[str, str]]) -> Iterator[Problem]:
+    for kind, (effect, command) in _CONDITIONS.items():
+        if hosts := tuple(sorted(name for name, own in by_node.items() if kind in own)):
+            what, why = (
+                f"{format_names(hosts)} has the condition {kind}, so {effect}",
+                one_line(by_node[hosts[0]][kind], 400),
+            )
+            yield Problem(Reason.NODE_CONDITION, what, why, command.format(hosts[0]), hosts, subject=kind)
+
+
+def _barriers(node: Object) -> list[Object]:
+    """Return the taints that keep ordinary pods off a node, except those that stand for its conditions."""
+    taints = (each for each in (node.get("spec") or {}).get("taints") or () if each["effect"] != "PreferNoSchedule")
+    return [each for each in taints if each["key"] == _CORDONED or not each["key"].startswith("node.kubernetes.io/")]
+
+
+def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
+    """Name the fix for the node that is closest to accepting pods. The cluster itself works, so only warn."""
+    name = min(barriers, key=lambda each: (len(barriers[each]), barriers[each][0]["key"] != _CORDONED))
+    keys = [each["key"] for each in barriers[name]]
+    commands = [
+        f"kfctl node uncordon {name}" if key == _CORDONED else f"kfctl node taint {name} {key}-" for key in keys
+    ]
+    if all(map(is_role_taint, barriers[name])):
+        commands = [f"{ALLOW_WORKLOADS}    # runs pods on the control-plane hosts"]
+    commands.append("kfctl token create --role worker    # or add a worker")
+    message = "ordinary pods have nowhere to run: every node is tainted or cordoned"
+    detail = f"{name} has the taint {' and '.join(keys)}"
+    return Problem(Reason.NO_SCHEDULABLE_NODE, message, detail, "\n".join(commands), severity="warning")
+
+
+async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str]) -> list[Problem]:
+    """Report those of the `nodes`, which have no agent, whose newest request for a serving certificate is pending."""
+    signer = "spec.signerName=kubernetes.io/kubelet-serving"
+    requests = await api.list("CertificateSigningRequest", "", "certificates.k8s.io/v1", fields=signer) if nodes else []
+    requests.sort(key=lambda each: each["metadata"]["creationTimestamp"])
+    newest = {each["spec"].get("username", "").removeprefix("system:node:"): each for each in requests}
+    hosts = tuple(name for name, each in newest.items() if name in nodes and not each.get("status"))
+    if not hosts:
+        return []
+    message, name = (
+        f"kubelets wait for a serving certificate: {format_names(hosts)}",
+        argument(newest[hosts[0]]["metadata"]["name"]),
+    )
+    command = f"kubectl describe csr {name}    # check the names\nkubectl certificate approve {name}"
+    detail = "kubectl logs and exec fail on a node that has no valid certificate"
+    return [Problem(Reason.KUBELET_CSR_PENDING, message, detail, command, hosts, "warning")]

@@ -1,0 +1,77 @@
+"""Take a node's pods out of their Services by marking them not ready, as the node lifecycle controller does later.
+
+A kubelet that is alive writes the true status back within about ten seconds (pkg/kubelet/status, needsReconcile).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from urllib.parse import urlencode
+
+from kubefort.model.document import Object
+from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER, ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, object_path
+from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
+from kubefort_coordinator.features.service_addresses.client import SERVICE_NAME
+
+REASON = "KubefortHostUnreachable"
+AT_ONCE = 16
+_STRATEGIC = "application/strategic-merge-patch+json"
+_NOT_PERSISTENT = {"name", "configMap", "csi", "downwardAPI", "emptyDir", "hostPath", "image", "projected", "secret"}
+"""The fields of a volume that does not outlast its pod, or belongs to the node. Any other kind counts as persistent."""
+
+
+def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collection[str]) -> list[Object]:
+    """Return those of `pods` that are in a Service, and whose Services all have a ready endpoint on another node.
+
+    The nodes `silent` do not count. Pods with a persistent volume stay, because their operators fail over on readiness.
+    """
+    backed, served = defaultdict[tuple[str, str], set[object]](set), set[object]()
+    for each in slices:
+        namespace = each["metadata"]["namespace"]
+        service = namespace, (each["metadata"].get("labels") or {}).get(SERVICE_NAME), each.get("addressType")
+        for endpoint in each.get("endpoints") or ():
+            if (endpoint.get("conditions") or {}).get("ready") is not False:
+                backed[namespace, (endpoint.get("targetRef") or {}).get("name", "")].add(service)
+                node = endpoint.get("nodeName") or (endpoint.get("topology") or {}).get("kubernetes.io/hostname")
+                served |= set() if node in silent else {service}
+    return [
+        pod
+        for pod in pods
+        if pod_ready(pod) and all({*volume} <= _NOT_PERSISTENT for volume in pod["spec"].get("volumes") or ())
+        if (services := backed.get((pod["metadata"]["namespace"], pod["metadata"]["name"]))) and services <= served
+    ]
+
+
+async def removable_on(api: KubernetesClient, node: str, silent: Collection[str], minor: int) -> list[Object]:
+    """Return `removable` for a node. `minor` is the cluster's Kubernetes version. Raises the client's errors."""
+    cached = urlencode({"fieldSelector": f"spec.nodeName={node}", "resourceVersion": "0"})  # etcd would scan all pods
+    pods = (await api.request("GET", f"/api/v1/pods?{cached}")).get("items") or []
+    version = "discovery.k8s.io/v1" if minor >= 21 else "discovery.k8s.io/v1beta1"
+    namespaces = {pod["metadata"]["namespace"] for pod in pods}
+    lists = await asyncio.gather(*(api.list("EndpointSlice", each, version) for each in namespaces))
+    return removable(pods, (each for found in lists for each in found), {node, *silent})
+
+
+async def remove(api: KubernetesClient, pods: Sequence[Object], message: str) -> list[Object]:
+    """Mark pods not ready, and return those that had not changed since they were read. Raises Unavailable."""
+    condition = {"type": "Ready", "status": "False", "reason": REASON, "message": message}
+    condition["lastTransitionTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    marked, slots = [], asyncio.Semaphore(AT_ONCE)
+
+    async def mark(pod: Object) -> None:
+        metadata = pod["metadata"]
+        path = object_path("v1", KNOWN["v1", "Pod"], metadata["namespace"], metadata["name"])
+        patch = {"metadata": {"resourceVersion": metadata["resourceVersion"]}, "status": {"conditions": [condition]}}
+        try:
+            async with slots:
+                await api.request("PATCH", f"{path}/status?fieldManager={FIELD_MANAGER}", patch, _STRATEGIC)
+        except ApiError:  # it has changed or is gone, or an admission policy protects it
+            return
+        marked.append(pod)
+
+    await asyncio.gather(*map(mark, pods))
+    return marked

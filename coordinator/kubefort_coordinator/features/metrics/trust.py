@@ -1,0 +1,82 @@
+"""The TLS settings and the access check of the metrics port. A follower uses its copy of the state for both."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import ssl
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from kubefort.errors import Refused, Unavailable
+from kubefort.pki import identity
+from kubefort.system import files, paths
+from kubefort_coordinator.core.api.authorization import Caller, check_key, require_role
+from kubefort_coordinator.core.pki.keystore import Pki
+from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.replication.leadership import LeaderElection
+
+RECHECK_S = 1.0
+"""A follower looks for a new fleet CA at most this often, because anyone who connects can make it look."""
+
+
+class Trust:
+    """All methods raise KubefortError if this host has no usable copy of the state."""
+
+    def __init__(self, election: LeaderElection) -> None:
+        self._election = election
+        self._context: ssl.SSLContext | None = None
+        self._issued_for, self._checked = "", 0.0
+
+    def context(self) -> ssl.SSLContext:
+        """Return the TLS settings for a new connection: a current server certificate, and the current fleet CAs."""
+        if self._context and not self._election.serving and time.monotonic() - self._checked < RECHECK_S:
+            return self._context
+        with self._state() as (records, pki):
+            wanted = pki.fleet_bundle
+            if self._context is None or wanted != self._issued_for:
+                address = self._election.own_address() or records.settings().address
+                self._context, self._issued_for = _issue(pki, address), wanted
+        self._checked = time.monotonic()
+        return self._context
+
+    def authorize(self, certificate: bytes, address: str) -> Caller:
+        """Return the operator who presented a verified DER certificate. Raises Refused for anyone else."""
+        presented = identity.load_certificate(certificate)
+        caller = Caller(*identity.subject_names(presented), address, identity.public_key_hash(presented))
+        if caller.organization != identity.OPERATORS:
+            raise Refused(f"{caller.name} is not an operator", "run `kfctl metrics setup` to get a certificate")
+        with self._state() as (records, _):
+            check_key(caller, records)
+            require_role(caller, "viewer", "reading metrics", records)
+        return caller
+
+    @contextlib.contextmanager
+    def _state(self) -> Iterator[tuple[Records, Pki]]:
+        """Yield the state. Do not await in the block: the election can close or rename the database."""
+        if (serving := self._election.serving) is not None:
+            yield serving.records, serving.pki
+            return
+        directory = self._election.directory
+        if not (directory / paths.REPLICA.name).exists() or (directory / paths.DATABASE.name).exists():
+            raise Unavailable("the coordinator is starting, or has no copy of the state yet")
+        with contextlib.closing(SqliteStore(directory / paths.REPLICA.name)) as store:
+            records = Records(store)
+            yield records, Pki(directory, records.fleet_ca)
+
+
+def _issue(pki: Pki, address: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+    context.num_tickets = 0  # a resumed session would skip the check of the certificate's expiry
+    context.load_verify_locations(cadata=pki.fleet_bundle)
+    # A key of its own, because a follower must not create the files that the leader replicates.
+    with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:
+        files.write(Path(directory, "tls.pem"), "".join(pki.server(address, identity.new_key())), 0o600)
+        context.load_cert_chain(Path(directory, "tls.pem"))
+    return context

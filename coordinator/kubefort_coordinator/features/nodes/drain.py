@@ -1,0 +1,65 @@
+"""The cordon, uncordon and drain operations."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model.operation import NodeArguments
+from kubefort.system.retry import within
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode
+from kubefort_coordinator.core.state.records import OperationRecord
+
+READ_TIMEOUT_S = 2.0
+POLL_INTERVAL_S = 30.0
+
+
+def require_node(name: str, coordinator: Coordinator) -> None:
+    """Raise Refused if the host has not joined the cluster."""
+    if not coordinator.records.require_host(name).joined:
+        raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to check its state")
+
+
+def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> OperationType:
+    return OperationType(
+        name=name,
+        arguments=NodeArguments,
+        title=lambda arguments: f"{name.capitalize()} {arguments.host}",
+        hosts=lambda arguments: (arguments.host,),
+        phases=lambda arguments, _: (phase(arguments),),
+        check=lambda arguments, coordinator: require_node(arguments.host, coordinator),
+    )
+
+
+CORDON = _kind("cordon", lambda arguments: CordonNode(arguments.host))
+DRAIN = _kind("drain", lambda arguments: DrainNode(arguments.host, arguments.drain))
+UNCORDON = _kind("uncordon", lambda arguments: UncordonNode(arguments.host))
+
+
+async def abort_uncordoned(coordinator: Coordinator) -> None:
+    """Abort each failed drain whose node is no longer cordoned, for example after `kubectl uncordon`."""
+    records = coordinator.records
+
+    async def check(record: OperationRecord) -> None:
+        with contextlib.suppress(KubefortError, TimeoutError):  # the failure stays reported
+            node = await within(READ_TIMEOUT_S, coordinator.kubernetes().get("Node", record.hosts[0]))
+            cordoned = ((node or {}).get("spec") or {}).get("unschedulable")
+            if not cordoned and records.operation(record.state.id) == record:  # it may have been resumed meanwhile
+                journal.update(records, record, status="aborted", hint=journal.resume_hint(record.state.id))
+
+    every = records.operations()
+    failed = (each for each in every if (each.state.kind, each.state.status) == (DRAIN.name, "failed"))
+    await asyncio.gather(*(check(each) for each in failed if each.hosts and not journal.superseded_by(each, every)))
+
+
+async def watch_failed(coordinator: Coordinator) -> None:
+    """End the alert for such a drain without waiting for a health check. Runs until cancelled."""
+    while True:
+        await asyncio.sleep(POLL_INTERVAL_S)
+        await abort_uncordoned(coordinator)

@@ -1,0 +1,98 @@
+"""The operation that adds or removes a node's labels and taints, and stores them with its host."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.config.validation import check_labels_and_taints
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import LabelArguments, NodeChange
+from kubefort.model.versions import ROLE_KEYS
+from kubefort_coordinator.core.checks import bgp_peers
+from kubefort_coordinator.core.clients.kubernetes import out_of_service
+from kubefort_coordinator.core.clients.kubernetes.node_labels import (
+    apply_label_change,
+    is_untainted,
+    label_change_patch,
+)
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import cluster_of
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.features.nodes import drain
+
+
+@dataclass(frozen=True)
+class LabelNode(Phase):
+    """Apply the change to the Node object, keeping labels and taints that were set by others."""
+
+    change: NodeChange = field(default_factory=NodeChange)
+    name: ClassVar[str] = "label-node"
+
+    @property
+    def title(self) -> str:
+        return f"Update the labels and taints of node {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        host = coordinator.records.require_host(self.host)
+        if settings := cluster_of(coordinator.records.require_cluster().cluster, host).bgp:
+            await bgp_peers.check_hosts(coordinator, settings, (host,), {host.name: self.change})
+            host = coordinator.records.require_host(self.host)
+        labels, taints = apply_label_change(host.labels, host.taints, self.change)
+        untainted = host.role == CONTROL_PLANE and is_untainted(host.untainted, self.change)
+        coordinator.publisher.update_host(self.host, labels=labels, taints=taints, untainted=untainted)
+        kubernetes = coordinator.kubernetes()
+        node = await kubernetes.get("Node", self.host)
+        if node is None:
+            raise Refused(f"node {self.host} not found", "run `kubectl get nodes` to list the nodes")
+        patch = label_change_patch(node, self.change)
+        if patch:
+            await kubernetes.patch_node(self.host, patch)
+        return DONE
+
+
+def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a role label."""
+    drain.require_node(arguments.host, coordinator)
+    change = arguments.change
+    labels = {key: value or "" for key, value in change.labels.items()}
+    problems = [each.message for each in check_labels_and_taints("", labels, change.taints)]
+    if problems:
+        raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
+    if not labels and not change.taints and not change.untaint:
+        raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
+    keys = {*(each.key for each in change.taints), *(each.partition(":")[0] for each in change.untaint)}
+    if out_of_service.KEY in keys and coordinator.records.require_host(arguments.host).power.fence:
+        raise Refused(
+            f"cannot change the taint {out_of_service.KEY}: {arguments.host} is fenced",
+            f"power on {arguments.host}; the taint is removed when the host is back",
+        )
+    reserved = sorted(labels.keys() & ROLE_KEYS)
+    if reserved and coordinator.records.require_host(arguments.host).role == CONTROL_PLANE:
+        raise Refused(
+            f"cannot change the label {', '.join(reserved)}: it marks {arguments.host} as a control-plane node",
+            f"to run pods on it, remove the taint instead: kfctl node taint {arguments.host} {reserved[0]}-",
+        )
+    if change.labels:
+        host = coordinator.records.require_host(arguments.host)
+        bgp_peers.require(coordinator.records.require_cluster().cluster, (host,), {host.name: change})
+
+
+def title(arguments: LabelArguments) -> str:
+    """Return the operation's title, with labels and taints in kubectl syntax."""
+    change = arguments.change
+    labels = [f"{key}-" if value is None else f"{key}={value}" for key, value in change.labels.items()]
+    taints = [f"{t.key}={t.value}:{t.effect}" if t.value else f"{t.key}:{t.effect}" for t in change.taints]
+    return f"Update node {arguments.host}: {' '.join([*labels, *taints, *(f'{name}-' for name in change.untaint)])}"
+
+
+OPERATION_TYPE = OperationType(
+    name="label",
+    arguments=LabelArguments,
+    title=title,
+    hosts=lambda arguments: (arguments.host,),
+    phases=lambda arguments, _: (LabelNode(arguments.host, arguments.change),),
+    check=check,
+)

@@ -1,0 +1,39 @@
+"""Store a host's announcement of its own shutdown or reboot, so that its absence is not taken for a failure."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Literal
+
+from kubefort.errors import KubefortError
+from kubefort.system import shutdown
+from kubefort_coordinator.core.context import Coordinator
+from msgspec.structs import replace
+
+
+def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboot"]) -> None:
+    """Store an announcement. Nothing acts on a host without a BMC, so its announcement is dropped."""
+    host = coordinator.records.require_host(name)
+    if host.bmc is None or host.power.announced == kind:
+        return
+    power = replace(host.power, announced=kind, announced_at=coordinator.clock())
+    coordinator.publisher.update_host(name, power=power)
+
+
+async def record_own(coordinator: Coordinator, address: str) -> None:
+    """Store the shutdown of a stopping leader's own host. Its agent stops at the same time, and finds no leader."""
+    host = next((each for each in coordinator.records.control_plane_hosts() if each.address == address), None)
+    with contextlib.suppress(KubefortError):
+        if host is not None and host.bmc is not None and (kind := await shutdown.under_way()):
+            record(coordinator, host.name, kind)
+
+
+def clear(coordinator: Coordinator, name: str) -> None:
+    """Forget the announcement of a host whose agent connects. The agent that announced it exited afterwards.
+
+    The boot ID does not decide this, because a soft reboot keeps it.
+    """
+    power = coordinator.records.require_host(name).power
+    if power.announced:
+        power = replace(power, announced="", announced_at=0.0)
+        coordinator.publisher.update_host(name, power=power)

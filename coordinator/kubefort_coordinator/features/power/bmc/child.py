@@ -1,0 +1,85 @@
+"""The child process of one call: read a Request on standard input, and print a PowerReading."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from typing import Protocol
+
+from kubefort.model import document
+from kubefort.model.power import Identity, PowerReading, PowerState, parse_address, uuid_forms
+from kubefort.model.text import printable
+from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, PowerError, Request
+from msgspec.structs import replace
+
+
+class Machine(Protocol):
+    """A machine as its BMC reported it at the start of a session. `uuid` is unchecked text."""
+
+    uuid: str
+    state: PowerState
+
+    def switch(self, on: bool) -> None: ...
+
+    def close(self) -> None: ...
+
+
+def judge(request: Request, uuid: str, state: PowerState) -> PowerReading:
+    """Return the reading, which has a failure if the machine must not be switched as requested."""
+    found, expected = uuid_forms(uuid), uuid_forms(request.uuid)
+    identity: Identity = "unknown"
+    if not found:
+        message = "it reports no usable system UUID"
+    elif not found.isdisjoint(request.others):
+        identity, message = "differs", f"it belongs to another host, which has the system UUID {uuid.lower()}"
+    elif not expected:
+        message = "the host reports no usable system UUID, or the same as another host"
+    elif found & expected:
+        identity, message = "matches", ""
+    else:
+        identity = "differs"
+        message = f"it belongs to another machine: its system UUID is {uuid.lower()}, expected {request.uuid.lower()}"
+    trusted = identity == "matches" or (identity == "unknown" and not request.bmc.require_uuid)
+    allowed = trusted or request.action == "read" or (request.action, identity) == ("on", "unknown")
+    return PowerReading(state, identity, "" if allowed else "identity", message, trusted=trusted)
+
+
+def _connect(request: Request) -> Machine:
+    address = parse_address(request.bmc.address)
+    assert address is not None
+    if address.protocol == "ipmi":
+        from kubefort_coordinator.features.power.bmc.ipmi import IpmiMachine
+
+        return IpmiMachine(address, request)
+    from kubefort_coordinator.features.power.bmc.redfish import RedfishMachine
+
+    return RedfishMachine(address, request)
+
+
+def _run(request: Request) -> PowerReading:
+    machine = _connect(request)
+    try:
+        reading = judge(request, machine.uuid, machine.state)
+        if not reading.failure and request.action not in ("read", reading.state):
+            machine.switch(request.action == "on")
+        return reading
+    finally:
+        machine.close()
+
+
+def main() -> None:
+    signal.alarm(int(TIMEOUT_S) + 1)  # so that nothing is switched long after the coordinator was killed or frozen
+    request = document.decode(sys.stdin.buffer.read(), Request, "request")
+    try:
+        reading = _run(request)
+    except PowerError as error:
+        reading = PowerReading(failure=error.failure, message=error.message)
+    except Exception as error:  # noqa: BLE001 (its text is left out, because it can quote the BMC's answer)
+        reading = PowerReading(failure="bad-answer", message=f"its answer is not valid ({type(error).__name__})")
+    os.write(1, document.encode(replace(reading, message=printable(reading.message, 500))))
+    os._exit(0)  # without waiting for pyghmi's thread
+
+
+if __name__ == "__main__":
+    main()

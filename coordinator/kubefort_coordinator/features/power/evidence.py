@@ -1,0 +1,278 @@
+"""Collect the evidence about a missing host, for the controller and again for the operation that switches it off."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass, replace
+from datetime import datetime
+from math import inf
+
+import msgspec
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model.power import PowerReading
+from kubefort.model.power_refusal import Refusal
+from kubefort.model.reboot import RebootArguments
+from kubefort_coordinator.core.checks import etcd_members
+from kubefort_coordinator.core.clients.etcd.quorum import quorum
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.features.host_failure import witnesses
+from kubefort_coordinator.features.power import switch as power
+from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, Evidence, decide
+from kubefort_coordinator.features.power.memory import Absence
+
+LAPSE_S = 86400.0
+"""A host that fails later than this after an unattended power-on gets another one."""
+_TAKES_HOST_AWAY = ("bootstrap", "adopt", "join", "reset", "set-address", "relocate")
+
+
+@dataclass(frozen=True)
+class Census:
+    """All hosts at one moment.
+
+    Attributes:
+        missing: The disconnected hosts, except those that an operator has switched off, shut down or fenced.
+        boots: The boot IDs of the connected hosts, first that of the coordinator's own.
+        last_boot: When the last of them booted, in seconds since 1970 on the coordinator's clock.
+    """
+
+    missing: tuple[HostRecord, ...]
+    connected: int
+    boots: tuple[str, ...]
+    last_boot: float
+
+
+def census(coordinator: Coordinator) -> Census:
+    """Look at every host once."""
+    missing, boots, connected, last_boot = [], list[str](), 0, 0.0
+    own = coordinator.records.settings().address
+    for host in coordinator.hosts.members():
+        session = coordinator.sessions.session(host.name)
+        if not session.connections:
+            missing += [] if host.power.off_by or host.power.announced == "shutdown" else [host]
+            continue
+        connected += 1
+        if (status := session.status) and status.boot_id:
+            boots.insert(0 if host.address == own else len(boots), status.boot_id)
+            if status.booted:
+                last_boot = max(last_boot, session.last_seen - max(0.0, status.facts.time - status.booted))
+    return Census(tuple(missing), connected, tuple(boots), last_boot)
+
+
+def absence_of(coordinator: Coordinator, name: str) -> Absence:
+    """Return the current absence of a disconnected host."""
+    disconnected_at, known = coordinator.sessions.session(name).disconnected_at, coordinator.absences.get(name)
+    if known is None or known.disconnected_at != disconnected_at:
+        known = coordinator.absences[name] = Absence(disconnected_at, coordinator.monotonic())
+    return known
+
+
+def vanished_at(coordinator: Coordinator, name: str) -> float:
+    """Return when a disconnected host was last heard of, in seconds since 1970, or 0 if that is not known."""
+    return coordinator.sessions.session(name).last_seen or absence_of(coordinator, name).renewed
+
+
+def latest(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord | None:
+    """Return the newest operation of one of these kinds that affects a host."""
+    operations = reversed(coordinator.records.operations())
+    return next((each for each in operations if each.state.kind in kinds and name in each.hosts), None)
+
+
+def switched_off(host: HostRecord, since: float) -> Refusal | None:
+    """Return why the host's record says to leave it as it is, or None. A pause counts if it ends after `since`."""
+    power_on = f"run `kfctl node power on {host.name}`"
+    if host.power.off_by:
+        return Refusal("SwitchedOff", f"{host.power.off_by} switched it off", power_on)
+    if host.power.announced == "shutdown":
+        return Refusal("SwitchedOff", "it was shut down", power_on)
+    if host.paused_until > since:
+        return Refusal("Paused", "an operator has paused it", f"run `kfctl node unpause {host.name}`")
+    return None
+
+
+def held_off(name: str) -> Refusal:
+    """Return the refusal for a host that has had its one power-on."""
+    hint = f"check its console and hardware, then run `kfctl node power on {name}`"
+    return Refusal("HeldOff", "it failed again after it was powered on, and stays off", hint)
+
+
+def excuse(coordinator: Coordinator, host: HostRecord) -> Refusal | None:
+    """Return why a missing host is left alone whatever the evidence says, or None."""
+    if coordinator.records.is_unconfirmed():
+        message = "the coordinator was restored from a backup, and no operator has confirmed that"
+        return Refusal("Unconfirmed", message, "run `kfctl coordinator confirm`")
+    if coordinator.records.settings().address in (host.address, *host.previous_addresses):
+        return Refusal("OwnHost", "it runs this coordinator", f"on {host.name}, run `systemctl status kubefort-agent`")
+    # Work on the hardware often takes longer than the pause.
+    if refusal := switched_off(host, min(coordinator.clock(), vanished_at(coordinator, host.name) or inf)):
+        return refusal
+    if host.power.held_off and host.power.fence and host.power.fence.pods_gone:
+        return held_off(host.name)
+    if host.leaving or host.left_behind:
+        return Refusal("InOperation", "it is being reset" if host.leaving else "the cluster has left its network")
+    busy = latest(coordinator, host.name, *_TAKES_HOST_AWAY)
+    if busy and busy.state.status == "running":
+        return Refusal("InOperation", f"operation {busy.state.id} ({busy.state.title}) is changing it")
+    reboot = latest(coordinator, host.name, "reboot") if host.reboot.step == "updating" else None
+    if reboot and reboot.state.status != "aborted":
+        hint = f"check its console; if no update is running, run `kfctl operation abort {reboot.state.id}`"
+        return Refusal("InOperation", f"operation {reboot.state.id} is updating its packages", hint)
+    return None
+
+
+@dataclass(frozen=True)
+class Checks:
+    """The results of the checks that take seconds. See Evidence."""
+
+    testimony: witnesses.Testimony | None = None
+    power: PowerReading | None = None
+    quorum: str | None = None
+
+
+async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = False) -> Checks:
+    """Read the host's BMC and, at the same time, have it probed and ask etcd."""
+    if bmc_only:
+        return Checks(power=await _read_bmc(coordinator, host))
+    asked = witnesses.probe(coordinator, host), _read_bmc(coordinator, host), _quorum(coordinator, host)
+    testimony, reading, blocker = await asyncio.gather(*asked)
+    if testimony.life == "alive":
+        absence_of(coordinator, host.name).alive_at = coordinator.monotonic()
+    return Checks(testimony, reading, blocker)
+
+
+async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
+    absence = absence_of(coordinator, host.name)
+    reading = power.refused_login(coordinator, host) or await power.read(coordinator, host)
+    if reading.failure not in ("", "unreachable"):  # as from a BMC that is still starting
+        return reading
+    before, absence.power = absence.power, reading
+    if before and before.failure and not reading.failure:
+        absence.bmc_returned = True
+    # Without this, a host that has had its power-on would be held off while it boots after a power loss.
+    restarts = before and (before.host_state == "off" or (before.failure and host.power.powered_on_at))
+    if restarts and reading.host_state == "on":
+        absence.powered_at, absence.bmc_returned = coordinator.monotonic(), False
+    return reading
+
+
+async def _quorum(coordinator: Coordinator, host: HostRecord) -> str:
+    """Return why etcd has no quorum without the host, or "". Its own member is not asked, which would time out."""
+    if host.etcd is None:
+        return ""
+    others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
+    if not others:
+        return "it has the only etcd member"
+    try:
+        async with coordinator.etcd(*others) as etcd:
+            voters = [each for each in await etcd.members() if not each.is_learner]
+            own = etcd_members.member_of(voters, host)
+            health = await etcd_members.member_health(etcd, [each for each in voters if each is not own])
+    except KubefortError as error:
+        return f"the other etcd members do not answer ({error.message})"
+    healthy, needed = sum(each.healthy for each in health), quorum(len(voters))
+    return "" if healthy >= needed else f"{healthy} other etcd members are healthy, and quorum needs {needed}"
+
+
+async def read_node(coordinator: Coordinator, name: str) -> str:
+    """Note the node's lease, and return the status of its Ready condition, or "" if either cannot be read."""
+    kubernetes, absence = coordinator.kubernetes(), absence_of(coordinator, name)
+    try:
+        node = await kubernetes.get("Node", name)
+        lease = await kubernetes.get("Lease", name, "kube-node-lease", "coordination.k8s.io/v1")
+    except KubefortError:
+        return ""
+    if node is None or not (renewed := (lease or {}).get("spec", {}).get("renewTime")):
+        return ""
+    if renewed != absence.lease:
+        absence.lease_changed, absence.lease, absence.lease_at = bool(absence.lease), renewed, coordinator.monotonic()
+        with contextlib.suppress(ValueError):
+            absence.renewed = datetime.fromisoformat(renewed).timestamp()
+    conditions = node.get("status", {}).get("conditions") or ()
+    return next((str(each.get("status")) for each in conditions if each.get("type") == "Ready"), "")
+
+
+def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str, checks: Checks) -> Evidence:
+    """Combine what has been observed with the records. `ready` is from `read_node`."""
+    cluster, absence = coordinator.records.require_cluster().cluster, absence_of(coordinator, host.name)
+    now, wall, record = coordinator.monotonic(), coordinator.clock(), host.power
+    vanished, on_at = vanished_at(coordinator, host.name), record.on_at
+    if vanished > record.powered_on_at or not (checks.power and checks.power.host_state == "off"):
+        on_at = max(on_at, record.powered_on_at)  # a BMC can obey although its answer is lost
+    boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
+    # If another host has booted since this one vanished, both may have lost power, and this one is only slower.
+    starts = [wall - each for each in (on_at, hosts.last_boot) if each > vanished]
+    all_were_down = bool(record.running_boots and hosts.boots) and {*record.running_boots}.isdisjoint(hosts.boots)
+    was_powered_on = wall - LAPSE_S < record.powered_on_at <= on_at
+    lost_power = absence.bmc_returned and vanished > on_at  # a fault can also reset the BMC at every power-on
+    timeout_s = None
+    if on_at <= vanished:  # otherwise a power cycle has ended the reboot
+        timeout_s = boot_timeout_s if record.announced == "reboot" else None
+        timeout_s = _requested_reboot(coordinator, host, vanished) or timeout_s
+    still_s = now - absence.lease_at if absence.lease else 0.0
+    evidence = Evidence(
+        host=host.name,
+        missing_s=now - absence.since,
+        leading_s=coordinator.timers.elapsed("serving", ""),
+        missing=tuple(each.name for each in hosts.missing if not (timeout_s and _in_same_batch(each, host))),
+        max_missing=cluster.fencing.max_missing,
+        connected=hosts.connected,
+        boot_timeout_s=boot_timeout_s,
+        quorum=checks.quorum,
+        ready=ready,
+        lease_still_s=still_s,
+        lease_renewed=absence.lease_changed and still_s < LEASE_STILL_S,
+        power=checks.power,
+        started_s=min(now - absence.powered_at, *starts, inf),
+        spent=record.held_off or (was_powered_on and not all_were_down and not lost_power),
+        pods_remain=record.fence is not None and not record.fence.pods_gone,
+        reboot_timeout_s=timeout_s,
+    )
+    found = checks.testimony
+    if now - absence.alive_at < SETTLE_S and not (found and found.life == "alive"):  # as an overloaded host does
+        return replace(evidence, life="alive", witnesses=f"less than {SETTLE_S:.0f} s ago")
+    return replace(evidence, life=found.life, witnesses=str(found)) if found else evidence
+
+
+def _in_same_batch(other: HostRecord, host: HostRecord) -> bool:
+    return other.name != host.name and other.reboot.step == host.reboot.step == "rebooting"
+
+
+def _requested_reboot(coordinator: Coordinator, host: HostRecord, vanished: float) -> float | None:
+    """Return the timeout of the reboot operation during which the host vanished, or None."""
+    reboot = latest(coordinator, host.name, "reboot") if host.reboot.step == "rebooting" else None
+    if reboot is None or (reboot.state.status != "running" and vanished > reboot.state.ended + SETTLE_S):
+        return None
+    return msgspec.convert(reboot.arguments, RebootArguments).timeout_s
+
+
+def require_allowed(coordinator: Coordinator, host: HostRecord, verb: str) -> None:
+    """Raise Refused if the settings or the host's record no longer allow an unattended operation to switch it."""
+    if not coordinator.records.require_cluster().cluster.fencing.enabled:
+        raise Refused(f"cannot {verb} {host.name}: fencing.enabled is no longer set")
+    if refusal := excuse(coordinator, host):
+        raise Refused(f"cannot {verb} {host.name}: {refusal.message}", refusal.hint)
+
+
+async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = False) -> Evidence:
+    """Collect all evidence again, right before an unattended fence or power cycle switches a host off.
+
+    Raises Refused if it no longer holds, and Unavailable while it is incomplete, as it is on a new leader.
+    """
+    host, verb = coordinator.records.require_host(name), "power cycle" if cycle else "fence"
+    checks = await check(coordinator, host)
+    ready = await read_node(coordinator, name)
+    host = coordinator.records.require_host(name)
+    require_allowed(coordinator, host, verb)
+    if coordinator.sessions.session(name).connections:
+        raise Refused(f"cannot {verb} {name}: its agent has connected")
+    evidence = weigh(coordinator, host, census(coordinator), ready, checks)
+    if cycle:  # the timeout has passed already, possibly under another leader
+        evidence = replace(evidence, reboot_timeout_s=evidence.reboot_timeout_s and 0.0)
+    decision = decide(evidence, switch_off=True)
+    if isinstance(decision, Refusal):
+        error = Unavailable if decision.reason in ("JustElected", "NoEvidence") else Refused
+        raise error(f"cannot {verb} {name}: {decision.message}", decision.hint)
+    if cycle == (decision in ("fence", "fence-and-hold")):
+        raise Refused(f"cannot {verb} {name}: the reason for its absence has changed")
+    return evidence

@@ -1,0 +1,100 @@
+"""Power on control-plane hosts without a leader: while most of them are off, etcd can elect none.
+
+A replica that is only cut off must not undo what a leader does, such as a fence. So this acts only if the BMCs
+confirm that too few members have power for any leader to exist. Nothing is journalled, and nothing is switched off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.system import log
+from kubefort_coordinator.core.clients.etcd.quorum import quorum
+from kubefort_coordinator.core.pki.keystore import Pki
+from kubefort_coordinator.core.state import audit
+from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.features.power import switch
+from kubefort_coordinator.features.power.bmc.call import PowerError
+from kubefort_coordinator.features.power.evidence import LAPSE_S, switched_off
+from kubefort_coordinator.features.replication.replica import Replica
+
+LOG = log.get("election")
+INTERVAL_S = 20.0
+
+
+@dataclass
+class LostQuorum:
+    """Reads the BMCs of the etcd members while this coordinator cannot take part in an election."""
+
+    directory: Path
+    _due: float | None = None
+    _powered: dict[str, float] = field(default_factory=dict)  # host → when; forgotten if its BMC loses power too
+    _next_login: dict[str, float] = field(default_factory=dict)
+
+    def reset(self) -> None:
+        """Note that etcd works."""
+        self._due = None
+
+    async def power_on_if_due(self, replica: Replica) -> None:
+        """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
+        self._due = self._due or time.monotonic() + INTERVAL_S
+        if time.monotonic() < self._due:
+            return
+        try:
+            if off := await self._off_majority(replica):
+                # Another coordinator may have taken over, or an operator's last "off" may have reached only etcd.
+                await replica.in_thread(lambda: replica.require_no_competing_leader(1.0))
+                await replica.in_thread(replica.catch_up_without_quorum)
+                records = Records(replica.store)
+                hosts = [each for each in _members(records) if each.name in off and self._may_start(each)]
+                await asyncio.gather(*(self._power_on(records, each) for each in hosts))
+        finally:
+            self._due = time.monotonic() + INTERVAL_S
+
+    async def _off_majority(self, replica: Replica) -> set[str]:
+        """Return the members that are off, if the rest cannot have quorum."""
+        records = Records(replica.store)
+        members, pki = _members(records), Pki(self.directory)
+        others = [each for each in members if each.address != replica.config.address]
+        others = [each for each in others if self._next_login.get(each.name, 0.0) <= time.monotonic()]
+        off = set()
+        readings = await asyncio.gather(*(switch.ask_without_leader(records, pki, each, "read") for each in others))
+        for host, reading in zip(others, readings, strict=True):
+            if reading.failure == "unreachable":
+                self._powered.pop(host.name, None)
+            elif reading.failure == "login":
+                self._next_login[host.name] = time.monotonic() + switch.LOGIN_RETRY_S
+            elif reading.host_state == "off":
+                off.add(host.name)
+        return off if len(members) - len(off) < quorum(len(members)) else set()
+
+    def _may_start(self, host: HostRecord) -> bool:
+        record, powered = host.power, self._powered.get(host.name)
+        if switched_off(host, time.time()) or record.held_off or host.leaving or host.reboot.step == "updating":
+            return False
+        has_pods = record.fence is not None and not record.fence.pods_gone
+        return not has_pods and (powered is None or time.monotonic() - powered > LAPSE_S)
+
+    async def _power_on(self, records: Records, host: HostRecord) -> None:
+        try:
+            with audit.local_command(self.directory, "PowerOn", host=host.name):
+                reading = await switch.ask_without_leader(records, Pki(self.directory), host, "on")
+                if reading.failure:
+                    raise PowerError(reading.failure, reading.message)
+        except KubefortError as error:
+            LOG.warning("cannot power on a control-plane host", host=host.name, error=error.message)
+        else:
+            self._powered[host.name] = time.monotonic()
+            LOG.warning("powered on a control-plane host, because etcd has no quorum without it", host=host.name)
+
+
+def _members(records: Records) -> list[HostRecord]:
+    """Return the hosts of the etcd members, or nothing if the coordinator must not act unattended."""
+    record = records.cluster()
+    if record is None or record.unconfirmed or not record.cluster.fencing.enabled:
+        return []
+    return [each for each in records.control_plane_hosts() if each.etcd is not None]

@@ -1,0 +1,70 @@
+"""The operation that records the hosts' BMCs and `fencing`.
+
+No host gets these settings, so the operation does not wait for a dead host.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kubefort.errors import InvalidInput
+from kubefort.model.operation import PowerSettingsArguments
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.power import switch
+from msgspec.structs import replace
+
+
+@dataclass(frozen=True)
+class RecordPowerSettings(Phase):
+    """Record all changes together, so that two hosts can swap their BMCs. Then delete the replaced passwords."""
+
+    arguments: PowerSettingsArguments = field(kw_only=True)
+    name: ClassVar[str] = "record-power-settings"
+
+    @property
+    def title(self) -> str:
+        return "Record the settings on the coordinator"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        stored_files.require_of_bmcs(coordinator, self.arguments.bmcs.values())
+        with coordinator.publisher.transaction():
+            for name, bmc in self.arguments.bmcs.items():
+                coordinator.publisher.update_host(name, bmc=bmc)
+                switch.record_uuid(coordinator, name)
+            if fencing := self.arguments.fencing:
+                cluster = coordinator.records.require_cluster().cluster
+                coordinator.publisher.update_cluster(cluster=replace(cluster, fencing=fencing))
+        stored_files.prune(coordinator)
+        return DONE
+
+
+def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput if a setting is invalid or two hosts would share a BMC, and Refused for an unknown host."""
+    from kubefort.config.power import bmc_errors, fencing_errors
+
+    coordinator.records.require_bootstrapped_cluster()
+    kept = {host.name: host.bmc for host in coordinator.records.hosts() if host.name not in arguments.bmcs}
+    changed = {coordinator.records.require_host(name).name: bmc for name, bmc in arguments.bmcs.items()}
+    found = [*bmc_errors(kept | changed), *(fencing_errors(arguments.fencing) if arguments.fencing else ())]
+    if found:
+        raise InvalidInput("; ".join(map(": ".join, found)), "fix cluster.yaml and re-run the command")
+
+
+def title(arguments: PowerSettingsArguments) -> str:
+    bmcs = [f"the BMC of {format_names([*arguments.bmcs], 20)}"] if arguments.bmcs else []
+    return f"Configure {' and '.join([*bmcs, *(['fencing'] if arguments.fencing else [])]) or 'no BMC'}"
+
+
+OPERATION_TYPE = OperationType(
+    name="power-settings",
+    arguments=PowerSettingsArguments,
+    title=title,
+    hosts=lambda _: (),
+    phases=lambda arguments, _: (RecordPowerSettings(arguments=arguments),),
+    check=check,
+)

@@ -1,0 +1,97 @@
+"""The only way to a host's BMC. A machine is switched only after the same session has shown whose it is."""
+
+from __future__ import annotations
+
+import contextlib
+
+from kubefort.errors import KubefortError
+from kubefort.model.power import PowerFailure, PowerReading, parse_address, uuid_forms
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.pki.keystore import Pki
+from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.features.power.bmc.call import Action, PowerError, Request, call
+from msgspec.structs import replace
+
+HINTS: dict[PowerFailure, str] = {
+    "no-bmc": "set the host's `bmc` in cluster.yaml, and run `kfctl apply`",
+    "unreachable": "check the host's `bmc.address`, and that every coordinator can reach it",
+    "timeout": "check the load of the coordinator's host and of the BMC, and try again",
+    "login": "check the host's `bmc.username` and `bmc.passwordFile`, and that the user may switch the power",
+    "certificate": "set the host's `bmc.caFile` or `bmc.certificateSHA256`, and run `kfctl apply`",
+    "bad-answer": "check the host's `bmc.address`, and the log of the BMC",
+    "identity": "check the host's `bmc.address`; if no UUID is available, set `bmc.requireUUID: false`",
+}
+"""What to do about each failure."""
+LOGIN_RETRY_S = 900.0
+"""Seconds before a refused login is repeated unattended. Many BMCs lock an account after a few."""
+
+
+async def read(coordinator: Coordinator, host: HostRecord) -> PowerReading:
+    """Ask the host's BMC. Never raises: a failure is in the reading. Only its `host_state` is about the host."""
+    return await _ask(coordinator, host, "read")
+
+
+def last_reading(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
+    """Return the newest reading of the host's current BMC since it was last switched, from memory."""
+    bmc, reading = coordinator.power_readings.get(host.name, (None, None))
+    return reading if bmc == host.bmc else None
+
+
+def refused_login(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
+    """Return the newest reading if the BMC refused these credentials less than LOGIN_RETRY_S ago."""
+    last = last_reading(coordinator, host)
+    return last if last and last.failure == "login" and 0 <= coordinator.clock() - last.time < LOGIN_RETRY_S else None
+
+
+async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerReading:
+    """Tell the BMC to power the host on, or to cut its power, and return the reading from just before.
+
+    A machine that is already in that state is left alone. Only a later `read` shows that the BMC obeyed. Raises
+    PowerError, also if the machine is another host's or, for "off", if that is unknown and `requireUUID` is set.
+    """
+    action: Action = "on" if on else "off"
+    reading = await _ask(coordinator, host, action)
+    if reading.failure:
+        message = f"cannot power {action} {host.name}: {reading.message}"
+        raise PowerError(reading.failure, message, HINTS[reading.failure])
+    return reading
+
+
+async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> PowerReading:
+    if (bmc := host.bmc) is None or (address := parse_address(bmc.address)) is None:
+        return PowerReading(failure="no-bmc", message="the host has no BMC", time=coordinator.clock())
+    turn = coordinator.bmc_reads if action == "read" else contextlib.nullcontext()
+    async with turn, coordinator.bmc_locks[address.host, address.port]:
+        if action != "read":
+            await coordinator.records.store.durable()
+            coordinator.power_readings.pop(host.name, None)
+        asked = coordinator.clock()
+        reading = await ask_without_leader(coordinator.records, coordinator.pki, host, action)
+        reading = replace(reading, time=asked, message=reading.message and f"BMC {bmc.address}: {reading.message}")
+        if action == "read":
+            coordinator.power_readings[host.name] = (bmc, reading)
+        return reading
+
+
+async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, action: Action) -> PowerReading:
+    """Make one call, and return what the BMC reported before it switched. A leader uses `read` and `switch`."""
+    if (bmc := host.bmc) is None:
+        return PowerReading(failure="no-bmc", message="the host has no BMC")
+    try:
+        password = pki.stored_file(bmc.password_file).rstrip(b"\r\n")
+        ca = pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
+    except (KubefortError, OSError):
+        return PowerReading(failure="login", message="the coordinator does not have its password or CA file")
+    forms = uuid_forms(host.facts.product_uuid)
+    others = {each.facts.product_uuid.lower() for each in records.hosts() if each.name != host.name}
+    if forms and not forms & others:
+        return await call(Request(bmc, password, ca, host.facts.product_uuid, action))
+    return await call(Request(bmc, password, ca, "", action, tuple(others - forms)))
+
+
+def record_uuid(coordinator: Coordinator, name: str) -> None:
+    """Store the system UUID that a host with a BMC now reports: its disks may have moved to another machine."""
+    host, status = coordinator.records.require_host(name), coordinator.sessions.session(name).status
+    if host.bmc and status and (uuid := status.facts.product_uuid) not in ("", host.facts.product_uuid):
+        coordinator.publisher.update_host(name, facts=replace(host.facts, product_uuid=uuid))
+        coordinator.power_readings.pop(name, None)

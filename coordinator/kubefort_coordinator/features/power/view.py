@@ -1,0 +1,182 @@
+"""What views show about power: why a host is away, and whether the BMCs work. Nothing here switches a host."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterator, Sequence
+
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import Problem, Reason
+from kubefort.model.overview import Absence, HostPower
+from kubefort.model.power import PowerFailure, PowerReading, PowerState
+from kubefort.model.power_record import PowerRecord
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.util import background
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.power import switch
+
+AT_ONCE = 8
+"""The most BMCs that `poll`, or all checks together, read at a time. Each takes a process."""
+TICK_S, MISSING_S = 3.0, 5.0
+"""A host is polled once it has been disconnected for MISSING_S, so that the restart of an agent costs nothing."""
+POLLED_HOSTS, POLL_S, POLL_S_PER_HOST = 40, 15.0, 2.0
+MAX_AGE_S = 120.0
+"""An older reading is not shown."""
+REBOOT_S = 900.0
+"""A host that has not returned from a reboot in this time is unreachable again."""
+CHECK_S, CHECK_REUSE_S = 15.0, 10.0
+
+
+def _reading(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
+    """Return a recent reading. A refused login counts for longer, so that no view gets the account locked."""
+    reading = switch.last_reading(coordinator, host)
+    is_recent = reading is not None and 0 <= coordinator.clock() - reading.time <= max_age_s
+    return reading if is_recent else switch.refused_login(coordinator, host)
+
+
+def _since_disconnect(coordinator: Coordinator, host: HostRecord, max_age_s: float) -> PowerReading | None:
+    reading = _reading(coordinator, host, max_age_s)
+    return reading if reading and reading.time >= coordinator.sessions.session(host.name).last_seen else None
+
+
+def of_host(coordinator: Coordinator, host: HostRecord) -> HostPower | None:
+    """Return what is known about a host that is fenced, or that has a BMC and is disconnected. Otherwise None."""
+    if host.bmc is None and host.power.fence is None:
+        return None
+    if coordinator.sessions.session(host.name).connections:
+        return HostPower(record=host.power) if host.power.fence else None
+    reading = _since_disconnect(coordinator, host, MAX_AGE_S) or PowerReading()
+    return HostPower(
+        _absence(host.power, reading.host_state, coordinator.clock()),
+        host.bmc is not None,
+        reading,
+        host.power,
+        coordinator.fence_refusals.get(host.name),
+    )
+
+
+def _absence(record: PowerRecord, state: PowerState, now: float) -> Absence | None:
+    if record.held_off and state != "on":
+        return "HeldOff"
+    if record.fence is not None:
+        return "Fenced"
+    if state == "off":
+        return "Off"
+    return "Rebooting" if record.announced == "reboot" and now - record.announced_at < REBOOT_S else None
+
+
+def due(coordinator: Coordinator) -> list[HostRecord]:
+    """Return the missing hosts whose BMC is to be read now. Control-plane hosts and the latest losses are polled."""
+    away = coordinator.sessions.disconnected_for
+    missing = [host for host in coordinator.records.hosts() if host.bmc is not None and away(host.name) > MISSING_S]
+    polled = sorted(missing, key=lambda host: (host.role != CONTROL_PLANE, away(host.name)))[:POLLED_HOSTS]
+    interval = max(POLL_S, POLL_S_PER_HOST * len(polled))
+
+    def is_due(host: HostRecord) -> bool:
+        return not switch.refused_login(coordinator, host) and _since_disconnect(coordinator, host, interval) is None
+
+    return _oldest_first(coordinator, [*filter(is_due, polled)])
+
+
+def _oldest_first(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> list[HostRecord]:
+    return sorted(hosts, key=lambda host: last.time if (last := switch.last_reading(coordinator, host)) else 0.0)
+
+
+async def poll(coordinator: Coordinator) -> None:
+    """Keep the readings of missing hosts fresh. Runs until cancelled."""
+    reading: dict[str, asyncio.Task[PowerReading]] = {}
+    try:
+        while True:
+            await asyncio.sleep(TICK_S)
+            reading = {name: task for name, task in reading.items() if not task.done()}
+            for host in due(coordinator):
+                if len(reading) < AT_ONCE and host.name not in reading:
+                    reading[host.name] = background.start(switch.read(coordinator, host))
+    finally:
+        for task in reading.values():
+            task.cancel()
+
+
+class BmcCheck:
+    """Checks for `kfctl doctor` that BMCs answer, and belong to their hosts."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator, self._slots = coordinator, asyncio.Semaphore(AT_ONCE)
+
+    async def problems(self, names: Collection[str]) -> list[Problem]:
+        """Read the BMCs of these hosts for at most CHECK_S seconds, starting with those that were read longest ago."""
+        coordinator = self._coordinator
+        hosts = [host for host in coordinator.records.hosts() if host.bmc is not None and host.name in names]
+        remaining = _oldest_first(coordinator, hosts)[::-1]
+
+        async def work() -> None:
+            while remaining:
+                async with self._slots:
+                    if remaining and _reading(coordinator, host := remaining.pop(), CHECK_REUSE_S) is None:
+                        await switch.read(coordinator, host)
+
+        try:
+            if hosts:  # a read that takes longer is not cancelled, so that the next check has its result
+                await asyncio.wait([background.start(work()) for _ in range(AT_ONCE)], timeout=CHECK_S)
+        finally:
+            remaining.clear()
+        return [*_of_readings(coordinator, hosts), *_of_settings(coordinator)]
+
+
+def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Iterator[Problem]:
+    groups: dict[tuple[Reason, PowerFailure], dict[str, str]] = {}
+    for host in hosts:
+        key: tuple[Reason, PowerFailure]
+        if (reading := _reading(coordinator, host, MAX_AGE_S)) is None:
+            key = Reason.BMC_NOT_CHECKED, ""
+        elif reading.failure:
+            key = Reason.BMC_FAILED, reading.failure
+        elif not reading.trusted:
+            key = Reason.BMC_MISMATCH if reading.identity == "differs" else Reason.BMC_UNVERIFIED, ""
+        else:
+            continue
+        groups.setdefault(key, {})[host.name] = reading.message if reading else ""
+    for (reason, failure), messages in groups.items():
+        names = (*messages,)
+        what, command = _WORDS[reason]
+        why = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
+        what = f"{format_names(names)}: {what}" if len(names) > 1 else what
+        command = command or switch.HINTS[failure]
+        if failure == "login":
+            command += f"\nkfctl node power status {names[0]}    # logs in again now"
+        is_error = reason in (Reason.BMC_FAILED, Reason.BMC_MISMATCH) and failure != "timeout"
+        yield Problem(reason, what, why, command, names, "error" if is_error else "warning", failure)
+
+
+_WORDS = {
+    Reason.BMC_FAILED: ("cannot read the BMC", ""),
+    Reason.BMC_MISMATCH: (
+        "the BMC belongs to another machine, so Kubefort does not use it",
+        "correct the host's `bmc.address` in cluster.yaml, and run `kfctl apply`",
+    ),
+    Reason.BMC_UNVERIFIED: ("cannot verify that the BMC belongs to the host", switch.HINTS["identity"]),
+    Reason.BMC_NOT_CHECKED: (
+        f"the BMC was not checked within {CHECK_S:.0f} s",
+        "kfctl doctor    # continues with these hosts",
+    ),
+}
+
+
+def _of_settings(coordinator: Coordinator) -> Iterator[Problem]:
+    """Report what unattended fencing cannot do in this cluster."""
+    record = coordinator.records.cluster()
+    if record is None or not record.cluster.fencing.enabled:
+        return
+    if names := tuple(host.name for host in coordinator.hosts.members() if host.bmc is None):
+        what = f"fencing is enabled, but {len(names)} host(s) have no BMC"
+        why = f"{format_names(names)} cannot be fenced or powered on unattended"
+        yield Problem(Reason.BMC_MISSING, what, why, switch.HINTS["no-bmc"], names, "warning")
+    if coordinator.store_kind != "etcd":
+        what = f"nothing can fence or power on the only coordinator's host, {coordinator.records.settings().address}"
+        why = "while that host is off, no other host is fenced or powered on either"
+        command = (
+            "set that host's firmware to power on after a power loss\n"
+            "kfctl coordinator store etcd    # with three control-plane hosts, runs a coordinator on each"
+        )
+        yield Problem(Reason.COORDINATOR_NOT_POWERED, what, why, command, severity="warning")

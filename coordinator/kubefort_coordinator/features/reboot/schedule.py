@@ -1,0 +1,66 @@
+"""Decide which hosts the reboot schedule handles next.
+
+Each batch is an operation of its own, so nothing is left running when the window closes, and other operations can
+start between two batches.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from kubefort.kubeadm.upgrades import max_unavailable_count
+from kubefort.model import windows
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.reboot import RebootArguments, suspends_schedule
+from kubefort_coordinator.core.checks import clocks, health_gates, host_health
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.rollout.order import rollout_order
+from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
+
+
+async def due(coordinator: Coordinator) -> RebootArguments | None:
+    """Return the next batch if a window is open by every clock, no operation runs and the cluster is healthy.
+
+    Raises Unavailable.
+    """
+    record = coordinator.records.cluster()
+    if record is None or not record.bootstrapped or (record.upgrade is not None and not record.upgrade.done):
+        return None
+    schedule = record.cluster.reboot_schedule
+    opened = windows.opened(map(windows.parse, schedule.windows), datetime.fromtimestamp(coordinator.clock()))
+    if opened is None:
+        return None
+    operations = [each.state for each in coordinator.records.operations()]
+    if any(each.status == "running" for each in operations) or suspends_schedule(operations):
+        return None
+    members = sorted(coordinator.hosts.members(), key=lambda host: host.reboot.ended)  # a window may be too short
+    waiting = [
+        host.name
+        for host in members
+        if host.reboot.ended < opened.timestamp() and (schedule.update or _needs_reboot(coordinator, host))
+    ]
+    if not waiting or clocks.compare(coordinator).differ or not await _is_healthy(coordinator, members):
+        return None
+    hosts, workers = rollout_order(coordinator, waiting), {host.name for host in members if host.role != CONTROL_PLANE}
+    size = max_unavailable_count(str(schedule.max_unavailable), len(workers)) if hosts[0] in workers else 1
+    return RebootArguments(
+        hosts=hosts[:size],
+        if_required=True,
+        update=schedule.update,
+        scheduled=True,
+        timeout_s=schedule.reboot_timeout_minutes * 60.0,
+        max_unavailable=str(size),
+    )
+
+
+def _needs_reboot(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether the host asks for a reboot, for a reason that it did not have right after its last one."""
+    status = coordinator.sessions.session(host.name).status
+    return status is not None and bool(status.reboot_required) and not host.reboot.is_unresolved(status)
+
+
+async def _is_healthy(coordinator: Coordinator, members: list[HostRecord]) -> bool:
+    if any(coordinator.hosts.is_paused(host.name) or host_health.healthy(coordinator, host.name) for host in members):
+        return False
+    baseline = HealthBaseline()
+    return not (await health_gates.nodes(coordinator, baseline) or await health_gates.etcd(coordinator, baseline))

@@ -1,0 +1,69 @@
+"""The restart operation: a rolling restart of one component."""
+
+from __future__ import annotations
+
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.run_modes import require_run_mode, run_modes
+from kubefort.model.operation import RestartArguments
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.phases.restart import Restart, now
+from kubefort_coordinator.core.util.text import format_names
+
+
+def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:
+    """Choose the hosts and their order. Raises InvalidInput if no host runs the component."""
+    coordinator.records.require_bootstrapped_cluster()
+    component, hosts = arguments.component, arguments.hosts
+    if not hosts:
+        running = {host.name: run_modes(coordinator.publisher.spec(host.name)) for host in coordinator.hosts.members()}
+        hosts = tuple(name for name, components in running.items() if component in components)
+        if not hosts:
+            known = dict.fromkeys(name for components in running.values() for name in components)
+            raise InvalidInput(f"no host runs {component}", f"choose from {', '.join(known)}; for pods, use kubectl")
+    return rollout.resolve(arguments, coordinator, hosts)
+
+
+def phases(arguments: RestartArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    component = arguments.component
+    requested_at = coordinator.records.require_cluster().restarts.get(component, "")
+
+    def step(batch: rollout.Batch) -> list[Phase]:
+        return [Restart(hosts=batch, component=component, requested_at=requested_at)]
+
+    return rollout.phases(arguments, coordinator, step, restarts=[component])
+
+
+def request_restart(coordinator: Coordinator, *components: str) -> None:
+    """Record the time of a restart request. Each host receives the request in its own phase."""
+    restarts = {**coordinator.records.require_cluster().restarts, **dict.fromkeys(components, now(coordinator))}
+    coordinator.publisher.update_cluster(restarts=restarts)
+
+
+def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput or Refused if a host does not run the component, or the component is the agent."""
+    coordinator.records.require_bootstrapped_cluster()
+    for name in arguments.hosts:
+        require_run_mode(coordinator.publisher.spec(name), arguments.component)
+    rollout.check(arguments, coordinator)
+    if arguments.component == "kubefort-agent":
+        raise InvalidInput(
+            "the agent cannot restart itself",
+            "run `systemctl restart kubefort-agent` on the host; this does not interrupt other components",
+        )
+
+
+OPERATION_TYPE = OperationType(
+    name="restart",
+    arguments=RestartArguments,
+    title=lambda arguments: f"Restart {arguments.component} on {format_names(arguments.hosts)}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=resolve,
+    check=check,
+    begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
+    warnings=rollout.warnings,
+    ended=rollout.ended,
+)

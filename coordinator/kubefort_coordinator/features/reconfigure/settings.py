@@ -1,0 +1,516 @@
+"""The configure operation: change settings on a running cluster. The hosts get them in a rollout."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import ClassVar, get_args
+
+import msgspec
+from kubefort.config.components import address_problems
+from kubefort.config.node_settings import change_errors, host_errors
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.kubelet import for_host
+from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
+from kubefort.kubeadm.proxy import proxy_mode
+from kubefort.kubeadm.run_modes import run_modes
+from kubefort.model import bgp, host_files
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
+from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
+from kubefort.model.removed_flags import unknown
+from kubefort.model.versions import parse
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
+from kubefort_coordinator.core.checks import bgp_peers, host_health, runtimes
+from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch, workloads_change
+from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.core.phases.restart import now
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.nodes import labels
+from kubefort_coordinator.features.nodes.labels import LabelNode
+from kubefort_coordinator.features.reconfigure import convert, restart
+from kubefort_coordinator.features.reconfigure.convert import record_run_modes
+from kubefort_coordinator.features.reconfigure.load_balancer import WaitForKubeProxy, wait_for_sans
+from kubefort_coordinator.features.reconfigure.tunnel import HoldTunnel, ReleaseTunnel
+
+ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
+ADDONS = frozenset({"kube-proxy", "coredns"})
+"""Components that Kubernetes rolls out itself."""
+SESSIONS_STABLE_S = 3.0
+"""How long BGP sessions must stay established after a change. An agent's first report can be from before it."""
+
+
+def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
+    """Order all hosts. Hosts on which an earlier change stopped go first, because they may be unhealthy.
+
+    A return to the recorded settings has no health checks between hosts: the bad ones may still be doing damage.
+    """
+    members, cluster = coordinator.hosts.members(), coordinator.records.require_bootstrapped_cluster().cluster
+    unfinished = [host.name for host in members if host.settings or host.fields]
+    new = with_fields(with_settings(cluster, arguments.components), arguments.fields)
+    if unfinished and not arguments.kubelets and not restarted_by(cluster, new):
+        gate = msgspec.structs.replace(arguments.gate, settle_s=0.0, ignored=get_args(GateName))
+        arguments = msgspec.structs.replace(arguments, gate=gate)
+    return rollout.resolve(arguments, coordinator, [host.name for host in members], first=unfinished)
+
+
+def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Record the settings only after the last gate, so that the recorded ones are known to work."""
+    arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))  # `begin` records the others
+    components, modes, fields = arguments.components, arguments.run_modes, arguments.fields
+    record = RecordSettings(components=components, run_modes=modes, fields=fields, skipped=arguments.skipped)
+    at_once = _without_restart(arguments, coordinator)
+    others = components or modes or arguments.cert_sans or arguments.nodes or arguments.kubelets
+    return (
+        *((CheckBgp(arguments=arguments),) if fields.get("bgp") else ()),
+        *(LabelNode(name, each) for name, each in arguments.nodes.items()),
+        *((AddCertSANs(names=arguments.cert_sans),) if arguments.cert_sans else ()),
+        *((HoldTunnel(skipped=arguments.skipped, fields=fields),) if "bgp" in fields else ()),
+        *_rollout(arguments, coordinator, [host for host in arguments.hosts if host not in at_once]),
+        *((WriteFiles(hosts=tuple(at_once), fields=fields),) if at_once else ()),
+        *((RemoveCoreComponents(fields=fields),) if fields.keys() & {"kube_proxy", "dns"} else ()),
+        *((AdmitWorkloads(fields=fields),) if "control_plane_workloads" in fields else ()),
+        *((record,) if components or modes or fields else ()),
+        *((ReleaseTunnel(skipped=arguments.skipped),) if "bgp" in fields else ()),
+        *((ApplyObjects(),) if others or fields.keys() != {"files"} else ()),  # no object describes the files
+        *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
+    )
+
+
+def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
+    components, fields, kubelets = arguments.components, arguments.fields, arguments.kubelets
+    requested_at = coordinator.records.require_cluster().restarts
+
+    def step(batch: rollout.Batch) -> Iterator[Phase]:
+        if fields or kubelets:
+            yield Reconfigure(hosts=batch, fields=fields, components=components, kubelets=kubelets)
+            return
+        for name in (name for name in ORDER if name in components):
+            if some := tuple(host for host in batch if name in run_modes(coordinator.publisher.spec(host))):
+                yield RestartWithSettings("", name, requested_at.get(name, ""), components[name], hosts=some)
+
+    def restarts_nothing(name: str) -> bool:
+        host = coordinator.records.require_host(name)
+        return kubelets.get(name, host.kubelet) == host.kubelet and not _restarts(coordinator, host, components, fields)
+
+    def changes(name: str) -> bool:
+        return bool(
+            fields or name in kubelets or components.keys() & run_modes(coordinator.publisher.spec(name)).keys()
+        )
+
+    order = rollout.batches(arguments, coordinator, filter(changes, hosts))
+    return rollout.phases(
+        arguments,
+        coordinator,
+        step,
+        order=order,
+        restarts=_affected(arguments),
+        affects_pods=bool(kubelets),
+        done=restarts_nothing,
+    )
+
+
+def _fields(arguments: ConfigureArguments, change: str) -> dict[str, object]:
+    return {name: value for name, value in arguments.fields.items() if SETTINGS[name].change == change}
+
+
+def _without_restart(arguments: ConfigureArguments, coordinator: Coordinator) -> dict[str, None]:
+    """Return the hosts, in order, on which only files change that none of their components uses."""
+    if arguments.fields.keys() != {"files"} or arguments.components:
+        return {}
+    cluster = coordinator.records.require_cluster().cluster
+
+    def restarted(old: Cluster) -> set[str]:
+        return restarted_by(old, with_fields(old, arguments.fields))
+
+    common, found = restarted(cluster), dict[str, None]()
+    for name in (name for name in arguments.hosts if name not in arguments.skipped):
+        host = coordinator.records.require_host(name)
+        names = common
+        if host.settings or host.fields or host.kubelet != HostKubelet():
+            names = common | restarted(for_host(cluster_of(cluster, host), host.kubelet))
+        restarts = names and names & run_modes(coordinator.publisher.spec(name)).keys()
+        if not restarts and host.attempt is None and name not in arguments.kubelets:
+            found[name] = None
+    return found
+
+
+def _affected(arguments: ConfigureArguments) -> set[str]:
+    """Return the components that may restart. It depends only on the arguments, so a resumed plan is the same."""
+    files = CONTROL_PLANE_COMPONENTS if "files" in arguments.fields else ()
+    speaker = (bgp.COMPONENT,) if "bgp" in arguments.fields else ()  # it reloads, but restarts the changed sessions
+    return {
+        *arguments.components,
+        *files,
+        *speaker,
+        *(name for field in arguments.fields for name in SETTINGS[field].restarts),
+    }
+
+
+def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
+    changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
+    changed = with_fields(changed, arguments.fields)
+    return msgspec.structs.replace(changed, cert_sans=(*cluster.cert_sans, *arguments.cert_sans))
+
+
+def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str = "") -> None:
+    """Raise InvalidInput if the settings are invalid in `version` (default: now), and Refused if a host is paused."""
+    record = coordinator.records.require_bootstrapped_cluster()
+    for name, each in arguments.nodes.items():
+        labels.check(LabelArguments(name, each), coordinator)
+    rollout.check(arguments, coordinator)
+    changed = _changed(arguments, record.cluster)
+    changed = msgspec.structs.replace(changed, kubernetes_version=version or changed.kubernetes_version)
+    planes = [host.address for host in coordinator.hosts.control_planes()]
+    problems = [
+        str(each) for each in (*validate(changed), *address_problems(changed, planes)) if each.severity == "error"
+    ]
+    for host in coordinator.hosts.members() if not problems else ():
+        own = arguments.kubelets.get(host.name, host.kubelet)
+        errors = host_errors(changed, host.role, own) if own != HostKubelet() else []
+        errors = errors or [
+            *change_errors(for_host(record.cluster, host.kubelet), for_host(changed, own), host.address)
+        ]
+        problems += [f"{host.name}: {each}" for each in errors] if not problems else []
+    if problems:
+        raise InvalidInput("; ".join(problems), "fix cluster.yaml and re-run the command")
+    if "bgp" in arguments.fields:
+        bgp_peers.require(changed, coordinator.hosts.members(), arguments.nodes)
+    if "container_runtime" in arguments.fields:
+        runtimes.require_source(coordinator, changed.container_runtime)
+    if unsupported := unknown(changed, changed.kubernetes_version):
+        raise InvalidInput(
+            f"{changed.kubernetes_version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml"
+        )
+    require_known_flags(msgspec.structs.replace(changed, components=arguments.components), coordinator.bundles)
+
+
+def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
+    stored_files.require(coordinator, with_fields(coordinator.records.require_cluster().cluster, arguments.fields))
+    restart.request_restart(coordinator, *arguments.components)
+    if fields := _fields(arguments, "at-once"):
+        coordinator.publisher.update_cluster(cluster=with_fields(coordinator.records.require_cluster().cluster, fields))
+
+
+def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Warn about deletions. Only the operator knows what replaces kube-proxy or CoreDNS, and whether it works."""
+    old = coordinator.records.require_cluster().cluster
+    new = with_fields(old, arguments.fields)
+    modes = {"kube-proxy": (proxy_mode(old), proxy_mode(new)), "CoreDNS": (old.dns, new.dns)}
+    rolls = arguments.components or arguments.kubelets or _fields(arguments, "rollout")
+    return (rollout.warnings(arguments, coordinator) if rolls else ()) + tuple(
+        f"{name} is deleted before any add-on is installed; install its replacement with an earlier `kfctl apply`"
+        for name, (before, after) in modes.items()
+        if before != after == "none"
+    )
+
+
+def title(arguments: ConfigureArguments) -> str:
+    fields = (each.encode_name for each in msgspec.structs.fields(Cluster) if each.name in arguments.fields)
+    what = [
+        *dict.fromkeys((*arguments.components, *arguments.run_modes, *fields, *arguments.nodes, *arguments.kubelets))
+    ]
+    return f"Reconfigure {format_names(what, 20) or 'the API servers'}"
+
+
+OPERATION_TYPE = OperationType(
+    name="configure",
+    arguments=ConfigureArguments,
+    title=title,
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=resolve,
+    check=check,
+    begin=begin,
+    warnings=warnings,
+    ended=rollout.ended,
+)
+
+
+@dataclass(frozen=True)
+class CheckBgp(Phase):
+    """Before any host gets new BGP settings, check that all can use them."""
+
+    arguments: ConfigureArguments = field(kw_only=True)
+    name: ClassVar[str] = "check-bgp"
+
+    @property
+    def title(self) -> str:
+        return "Check that the hosts can run BIRD"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        new = with_fields(coordinator.records.require_cluster().cluster, self.arguments.fields).bgp
+        skipped = set(self.arguments.skipped)
+        hosts = (host for host in coordinator.hosts.members() if host.name not in skipped)
+        return Done(await bgp_peers.check_hosts(coordinator, new, hosts, self.arguments.nodes))
+
+
+@dataclass(frozen=True)
+class AddCertSANs(Phase):
+    """Add SANs to the API server certificates. Existing SANs are kept, because clients may use them."""
+
+    names: tuple[str, ...] = ()
+    name: ClassVar[str] = "add-cert-sans"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Add {', '.join(self.names)} to the API server certificates"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return await wait_for_sans(coordinator, self.names)
+
+
+@dataclass(frozen=True)
+class _ChangeSettings(ChangeHosts):
+    exclusive: ClassVar[bool] = True
+
+    def hint(self, coordinator: Coordinator) -> str:
+        return "to change the settings, or to restore the previous ones, edit cluster.yaml and run `kfctl apply` again"
+
+
+@dataclass(frozen=True)
+class RestartWithSettings(_ChangeSettings):
+    """Restart a component with new settings, unless it already has them. `requested_at` names the restart."""
+
+    component: str = ""
+    requested_at: str = ""
+    settings: ComponentSettings = field(default_factory=ComponentSettings)
+    name: ClassVar[str] = "restart"
+
+    @property
+    def title(self) -> str:
+        return f"Restart {self.component} on {format_names(self.hosts)} with new settings"
+
+    @property
+    def change_id(self) -> str:
+        return f"settings of {self.component}"
+
+    @property
+    def stops_etcd(self) -> bool:
+        return self.component == "etcd"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        cluster, name = coordinator.records.require_cluster().cluster, self.component
+        own, wanted = (with_settings(cluster, each).component(name) for each in (host.settings, {name: self.settings}))
+        if own == wanted:
+            return {}
+        return {
+            "restarts": {**host.restarts, name: self.requested_at},
+            "settings": {**host.settings, name: self.settings},
+        }
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        return await host_health.may_stop(coordinator, host.name, self.component)
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.started(coordinator, name, self.component)
+
+
+def restarted_by(old: Cluster, new: Cluster) -> set[str]:
+    """Return the components that must restart on a host whose settings change from `old` to `new`."""
+    names = {name for name in (*old.components, *new.components) if old.component(name) != new.component(name)}
+    changed = (setting for name, setting in SETTINGS.items() if getattr(old, name) != getattr(new, name))
+    names.update(name for setting in changed for name in setting.restarts)
+    return names.union(*(host_files.users(each, file) for each in (old, new) for file in {*old.files} ^ {*new.files}))
+
+
+def _restarts(
+    coordinator: Coordinator,
+    host: HostRecord,
+    components: Mapping[str, ComponentSettings],
+    fields: Mapping[str, object],
+) -> list[str] | None:
+    """Return the components that the host must restart for these settings, or None if it already has them."""
+    old = cluster_of(coordinator.records.require_cluster().cluster, host)
+    new = with_fields(with_settings(old, components), fields)
+    if new.bgp != old.bgp and bgp.of_host(new.bgp, host) == bgp.of_host(old.bgp, host) and "bgp" not in host.fields:
+        new = msgspec.structs.replace(new, bgp=old.bgp)  # only the peers of other hosts change
+    running = run_modes(coordinator.publisher.spec(host.name))
+    # etcd is last, because preparing it moves the leader.
+    return sorted(restarted_by(old, new) & running.keys(), reverse=True) if new != old else None
+
+
+@dataclass(frozen=True)
+class Reconfigure(_ChangeSettings):
+    """Give hosts new cluster fields and component settings, restart what they affect, and wait until they are healthy.
+
+    They change together, because a flag can name a file that is added or removed by the same change. `kubelets`
+    replaces the hosts' own kubelet settings.
+    """
+
+    fields: Mapping[str, object] = field(default_factory=dict)
+    components: Mapping[str, ComponentSettings] = field(default_factory=dict)
+    kubelets: Mapping[str, HostKubelet] = field(default_factory=dict)
+    name: ClassVar[str] = "reconfigure"
+    _established: dict[tuple[str, int], float] = field(default_factory=dict, init=False, compare=False, repr=False)
+
+    @property
+    def title(self) -> str:
+        return f"Apply the new settings on {format_names(self.hosts)}"
+
+    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
+        restarted = _restarts(coordinator, host, self.components, self.fields)
+        own = self.kubelets.get(host.name, host.kubelet)
+        if restarted is None and own == host.kubelet:
+            return {}
+        return {
+            "kubelet": own,
+            "fields": {**host.fields, **self.fields},
+            "settings": {**host.settings, **self.components},
+            "restarts": {**host.restarts, **dict.fromkeys(restarted or (), now(coordinator))},
+        }
+
+    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
+        for name in _restarts(coordinator, host, self.components, self.fields) or ():
+            if blocker := await host_health.may_stop(coordinator, host.name, name):
+                return blocker
+        return ""
+
+    async def health(self, coordinator: Coordinator, name: str) -> str:
+        last = "etcd" if "etcd" in run_modes(coordinator.publisher.spec(name)) else "kubelet"
+        return await host_health.started(coordinator, name, last) or self._sessions(coordinator, name)
+
+    def _sessions(self, coordinator: Coordinator, name: str) -> str:
+        """Wait for the BGP sessions of a host that got new BGP settings."""
+        host, spec = coordinator.records.require_host(name), coordinator.publisher.spec(name)
+        if "bgp" not in self.fields or "bgp" not in host.fields or not bgp.peers_of(spec.cluster.bgp, spec.node):
+            return ""
+        key, now = (name, coordinator.publisher.generation(name)), coordinator.monotonic()
+        if wait := bgp_peers.not_established(coordinator, name):
+            self._established.pop(key, None)
+            return wait
+        is_stable = now - self._established.setdefault(key, now) >= SESSIONS_STABLE_S
+        return "" if is_stable else f"the BGP sessions of {name} to stay established"
+
+
+@dataclass(frozen=True)
+class WriteFiles(Phase):
+    """Give hosts new `files` all at once, and wait until they have written them. No component restarts."""
+
+    hosts: tuple[str, ...] = ()
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "write-files"
+    _pending: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
+
+    @property
+    def title(self) -> str:
+        return f"Write the files on {self.hosts[0] if len(self.hosts) == 1 else f'{len(self.hosts)} hosts'}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        pending = self._pending
+        if not pending:
+            with coordinator.publisher.transaction():
+                for host in map(coordinator.records.require_host, self.hosts):
+                    coordinator.publisher.update_host(host.name, fields={**host.fields, **self.fields})
+            pending.extend(reversed(self.hosts))
+        while pending:  # every status report runs this, so it must not look at all hosts
+            if wait := host_health.not_converged(coordinator, pending[-1]):
+                return Wait(wait)
+            pending.pop()
+        return DONE
+
+
+@dataclass(frozen=True)
+class RemoveCoreComponents(Phase):
+    """Delete the add-ons that `fields` turn off. Run before they are recorded: afterwards an add-on is the operator's.
+
+    The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that a listed
+    add-on has taken over.
+    """
+
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "remove-addons"
+
+    @property
+    def title(self) -> str:
+        return "Remove the add-ons that are turned off"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        old = coordinator.records.require_cluster().cluster
+        new = with_fields(old, self.fields)
+        doomed = []
+        if proxy_mode(old) != "none" and proxy_mode(new) == "none":
+            doomed += [
+                ("DaemonSet", "kube-proxy", "kube-system", "apps/v1"),
+                ("ConfigMap", "kube-proxy", "kube-system", "v1"),
+            ]
+        if old.dns != "none" and new.dns == "none":
+            budget = disruption_budget(parse(old.kubernetes_version).minor)
+            doomed += [
+                (budget["kind"], budget["metadata"]["name"], "kube-system", budget["apiVersion"]),
+                ("Deployment", "coredns", "kube-system", "apps/v1"),
+            ]
+        refs = (ref for each in coordinator.records.addons() for ref in each.objects)
+        taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
+        for each in (each for each in doomed if each not in taken):
+            await coordinator.kubernetes().delete(*each)
+        return DONE
+
+
+@dataclass(frozen=True)
+class AdmitWorkloads(Phase):
+    """Remove or set the control-plane taint of all control-plane nodes, as `fields` say. Running pods stay."""
+
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "admit-workloads"
+
+    @property
+    def title(self) -> str:
+        return f"{'Remove' if self.fields['control_plane_workloads'] else 'Set'} the taint of the control-plane nodes"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster, api = with_fields(coordinator.records.require_cluster().cluster, self.fields), coordinator.kubernetes()
+        for host in coordinator.hosts.control_planes():
+            coordinator.publisher.update_host(host.name, untainted=False)
+            node = await api.get("Node", host.name)
+            if node and (patch := label_change_patch(node, workloads_change(cluster, host.taints))):
+                await api.patch_node(host.name, patch)
+        return DONE
+
+
+@dataclass(frozen=True)
+class RecordSettings(Phase):
+    """Store the rolled-out settings as the cluster's settings, so that hosts that join later get them too.
+
+    A `skipped` host that would need a restart keeps its old settings, until the next `kfctl apply`.
+    """
+
+    components: Mapping[str, ComponentSettings] = field(default_factory=dict)
+    run_modes: Mapping[str, RunMode] = field(default_factory=dict)
+    fields: Mapping[str, object] = field(default_factory=dict)
+    skipped: tuple[str, ...] = ()
+    name: ClassVar[str] = "record-settings"
+
+    @property
+    def title(self) -> str:
+        return f"Record the settings of {', '.join(dict.fromkeys((*self.components, *self.run_modes, *self.fields)))}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.publisher.transaction():
+            cluster = coordinator.records.require_cluster().cluster
+            for host in coordinator.records.hosts():
+                settings = {name: own for name, own in host.settings.items() if name not in self.components}
+                fields = {name: own for name, own in host.fields.items() if name not in self.fields}
+                if host.name in self.skipped and _restarts(coordinator, host, self.components, self.fields):
+                    old = cluster_of(cluster, host)
+                    settings |= {name: old.component(name) for name in self.components}
+                    fields |= {name: json.loads(msgspec.json.encode(getattr(old, name))) for name in self.fields}
+                coordinator.publisher.update_host(host.name, settings=settings, fields=fields)
+            coordinator.publisher.update_cluster(
+                cluster=with_fields(with_settings(cluster, self.components), self.fields)
+            )
+            record_run_modes(coordinator, self.run_modes)
+        stored_files.prune(coordinator)
+        return DONE

@@ -1,0 +1,66 @@
+"""Free space in a full etcd without a leader: etcd grants no lease while it is full, so none can be elected.
+
+Nothing is journalled and no lock is held. Every step can be repeated, and changes neither Kubernetes objects nor the
+coordinator state. The coordinators take turns; if two overlap, they choose the same member to defragment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass
+
+from kubefort.errors import Unavailable
+from kubefort.system import log
+from kubefort.system.retry import within
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
+from kubefort_coordinator.core.engine.phase import Wait
+from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.features.etcd_repair import defragment_phases as steps
+from kubefort_coordinator.features.replication.replica import Replica
+
+LOG = log.get("election")
+TURN_S = 20.0
+"""Seconds between the attempts of two coordinators."""
+
+
+@dataclass
+class FullEtcd:
+    """Checks for the NOSPACE alarm while this coordinator cannot take part in an election."""
+
+    _due: float | None = None
+
+    def reset(self) -> None:
+        """Note that etcd works."""
+        self._due = None
+
+    async def repair_if_due(self, replica: Replica) -> None:
+        """Free space if an attempt is due and etcd is full. Raises KubefortError if etcd does not respond."""
+        config, record = replica.initial_config, Records(replica.store).cluster()
+        if record is None or record.cluster.external_etcd:
+            return
+        if self._due is None:
+            self._due = time.monotonic() + TURN_S * sum(each < config.address for each in config.addresses)
+        if time.monotonic() < self._due:
+            return
+        try:
+            async with EtcdClient(*replica.access()) as etcd:
+                if await etcd.full_members():
+                    note = await within(steps.DefragmentEtcd.deadline, _free_space(etcd))
+                    await replica.in_thread(lambda: replica.leave_note(note))
+        except TimeoutError as error:
+            raise Unavailable("etcd is full, and defragmenting it timed out") from error
+        finally:
+            self._due = time.monotonic() + TURN_S * len(config.addresses)
+
+
+async def _free_space(etcd: EtcdClient) -> str:
+    """Compact and defragment etcd, clear the alarm, and return the message for the EtcdNoSpace event."""
+    message = await steps.no_space_message(etcd)
+    LOG.warning("freeing space in etcd", reason=message)
+    await etcd.compact(steps.TIMEOUT_S)
+    while isinstance(outcome := await steps.defragment_next(etcd), Wait):
+        LOG.info("defragmenting etcd", waiting_for=outcome.what)
+        await asyncio.sleep(outcome.retry_after)
+    await steps.clear_alarm(etcd)
+    return message

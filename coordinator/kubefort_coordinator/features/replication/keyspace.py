@@ -1,0 +1,118 @@
+"""Conditional writes and leases under one etcd key prefix. Calls block, so the event loop uses `in_thread`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+import grpc
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.etcd import rpc_pb2 as rpc
+from kubefort.etcd.rpc_pb2_grpc import KVStub, LeaseStub
+from kubefort_coordinator.core.clients.etcd.client import OPTIONS, translated
+
+T = TypeVar("T")
+
+Access = tuple[Sequence[str], bytes, bytes, bytes]
+"""The endpoints, and the CA certificate, client certificate and key in PEM."""
+
+TIMEOUT_S = 1.5
+"""Seconds per member. Short, so that a lease does not expire while a dead member is being tried."""
+
+
+class Keyspace:
+    """The keys under `prefix`. Not thread-safe. `access` is called per connection, as members and certificates change.
+
+    Methods raise Unavailable if no member responds. A write may then have been applied, or may still be applied later.
+    """
+
+    def __init__(self, access: Callable[[], Access], prefix: str) -> None:
+        self.access, self.prefix = access, prefix
+        self._channel: grpc.Channel | None = None
+        self._endpoints: Sequence[str] = ()
+        self._index = 0
+        self.serializable = False
+        self._thread = ThreadPoolExecutor(1, "etcd")
+
+    async def in_thread(self, work: Callable[[], T]) -> T:
+        """Run work that uses these keys, after all earlier work. It is finished even if the caller is cancelled."""
+        return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
+
+    def get(self, name: str) -> bytes:
+        """Return a key's value, or b"" if the key is absent. A `serializable` read needs no quorum, but may lag."""
+        request = rpc.RangeRequest(key=self._key(name), serializable=self.serializable)
+        found = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
+        return found.kvs[0].value if found.kvs else b""
+
+    def write(
+        self,
+        only_if: Mapping[str, bytes],
+        put: Mapping[str, bytes],
+        drop: tuple[str, str] | None = None,
+        lease: int = 0,
+    ) -> bool:
+        """Write atomically if the keys in `only_if` have these values (b"" means absent). Return whether they did.
+
+        `drop` is a range of keys to delete, excluding its end.
+        """
+        request = rpc.TxnRequest()
+        for name, value in only_if.items():
+            if value:
+                request.compare.add(key=self._key(name), target=rpc.Compare.VALUE, value=value)
+            else:
+                request.compare.add(key=self._key(name), target=rpc.Compare.VERSION, version=0)
+        for name, value in put.items():
+            request.success.add(request_put=rpc.PutRequest(key=self._key(name), value=value, lease=lease))
+        if drop is not None:
+            first, end = map(self._key, drop)
+            request.success.add(request_delete_range=rpc.DeleteRangeRequest(key=first, range_end=end))
+        return self._call(lambda channel: KVStub(channel).Txn(request, timeout=TIMEOUT_S)).succeeded
+
+    def grant(self, seconds: int) -> int:
+        """Create a lease and return its ID."""
+        request = rpc.LeaseGrantRequest(TTL=seconds)
+        return self._call(lambda channel: LeaseStub(channel).LeaseGrant(request, timeout=TIMEOUT_S)).ID
+
+    def renew(self, lease: int) -> int:
+        """Renew a lease and return its TTL in seconds, or 0 if it has expired."""
+        requests = [rpc.LeaseKeepAliveRequest(ID=lease)]
+        responses = self._call(lambda channel: [*LeaseStub(channel).LeaseKeepAlive(iter(requests), timeout=TIMEOUT_S)])
+        return max(0, responses[0].TTL) if responses else 0
+
+    def revoke(self, lease: int) -> None:
+        request = rpc.LeaseRevokeRequest(ID=lease)
+        self._call(lambda channel: LeaseStub(channel).LeaseRevoke(request, timeout=TIMEOUT_S))
+
+    def close(self) -> None:
+        """Close the connection. The next call reconnects."""
+        if self._channel is not None:
+            self._channel.close()
+        self._channel = None
+
+    def shut_down(self) -> None:
+        """Close the connection, and end the thread of `in_thread` when its work is done."""
+        self.close()
+        self._thread.shutdown(wait=False)
+
+    def _key(self, name: str) -> bytes:
+        return f"{self.prefix}{name}".encode()
+
+    def _call(self, call: Callable[[grpc.Channel], T]) -> T:
+        """Call the member that responded last, then each of the others until one responds."""
+        failures: list[KubefortError] = []
+        while True:
+            if self._channel is None:
+                self._endpoints, ca, certificate, key = self.access()
+                self._index %= len(self._endpoints)
+                target = self._endpoints[self._index].removeprefix("https://")
+                self._channel = grpc.secure_channel(target, grpc.ssl_channel_credentials(ca, key, certificate), OPTIONS)
+            try:
+                return call(self._channel)
+            except grpc.RpcError as error:
+                failures.append(translated(self._endpoints[self._index], error))
+                self.close()
+                self._index += 1
+                if len(failures) >= len(self._endpoints):
+                    raise Unavailable(failures[0].message) from error

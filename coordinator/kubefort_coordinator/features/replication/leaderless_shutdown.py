@@ -1,0 +1,61 @@
+"""Shut the cluster down without a leader: while etcd has no quorum, none of several coordinators can be elected.
+
+On the request of root on its host, a replica serves from a scratch copy of its state. It authorizes callers as usual,
+but accepts only `kfctl shutdown`, sends no spec, and discards whatever it writes. No other replica campaigns meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from kubefort.system import files, log, paths
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.state import audit
+from kubefort_coordinator.core.state.records import Settings
+from kubefort_coordinator.core.state.store import Store
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.features.replication.replica import Replica
+
+LOG = log.get("shutdown")
+REQUEST_S = 30.0
+"""Seconds for which the replica waits for the request, before it looks for a leader again."""
+
+
+async def serve_if_requested(
+    replica: Replica, directory: Path, run: Path, make: Callable[[Store], Coordinator], listen: str
+) -> None:
+    """Serve until a shutdown is over, if kfctl has left its file in `run`. Raises KubefortError."""
+    if not files.remove(run / paths.SHUTDOWN_REQUEST.name):
+        return
+    await replica.in_thread(lambda: replica.require_no_competing_leader(1.0))
+    LOG.warning("no coordinator is the leader; serving only to shut the cluster down")
+    with tempfile.TemporaryDirectory(dir=run) as scratch:
+        copy = Path(scratch) / paths.REPLICA.name
+        files.write(copy, await asyncio.to_thread(copy_database, directory / paths.REPLICA.name), 0o600)
+        with contextlib.closing(make(SqliteStore(copy))) as coordinator:
+            coordinator.shutdown.serve_without_leader()
+            coordinator.records.put_settings(Settings(replica.config.address))
+            server = Server(coordinator)
+            try:
+                await server.start(listen)
+                await _until_over(coordinator, directory)
+            finally:
+                await server.stop()
+
+
+async def _until_over(coordinator: Coordinator, directory: Path) -> None:
+    orders, changed = coordinator.shutdown, coordinator.changed
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(REQUEST_S):
+            while orders.countdown is None:
+                await changed.wait(changed.count)
+    if orders.countdown is not None:
+        with contextlib.suppress(OSError), audit.local_command(directory, "ShutDownCluster", by=orders.requested_by):
+            pass  # the entry of the call itself is in the scratch copy
+    while orders.countdown is not None:
+        await changed.wait(changed.count)

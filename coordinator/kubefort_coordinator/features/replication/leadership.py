@@ -1,0 +1,239 @@
+"""Leader election. With SQLite the process always serves; with etcd, only while it holds the lease.
+
+    standalone ── three control-plane hosts ──▶ follower ◀──▶ leader ── one, or `store sqlite` ──▶ standalone
+
+A self-upgrade and an etcd restore go to standalone and back by themselves (see operations.ha.store).
+
+Only the serving coordinator listens on the ports. Agents and kfctl try every address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model import cluster_shutdown, coordinators
+from kubefort.system import files, log, paths
+from kubefort.system.sd_notify import notify
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.state import audit
+from kubefort_coordinator.core.state.records import Records, Settings
+from kubefort_coordinator.core.state.store import Store
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.backups.backup import roll_back, take_over
+from kubefort_coordinator.features.etcd_repair.defragment_phases import SPACE_FREED
+from kubefort_coordinator.features.power import announcements
+from kubefort_coordinator.features.power.lost_quorum import LostQuorum
+from kubefort_coordinator.features.replication import leaderless_shutdown
+from kubefort_coordinator.features.replication.full_etcd import FullEtcd
+from kubefort_coordinator.features.replication.replica import Replica, move
+
+LOG = log.get("election")
+POLL_INTERVAL_S = 0.5
+COMPETING_LEADER_S = 5.0
+
+
+@dataclass
+class LeaderElection:
+    """The main loop of the coordinator process.
+
+    Attributes:
+        make: Builds the coordinator for an etcd store or, given None, for the local SQLite file.
+        run_directory: Where this host's agent and kfctl leave word of a shutdown.
+        serving: The coordinator while this process serves, otherwise None. `server` is its server.
+    """
+
+    directory: Path
+    listen: str
+    make: Callable[[Store | None], Coordinator]
+    config: Path = paths.COORDINATORS
+    run_directory: Path = paths.RUN
+    serving: Coordinator | None = field(default=None, init=False)
+    server: Server | None = field(default=None, init=False)
+    _last_error: str = field(default="", init=False)
+    _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
+
+    def __post_init__(self) -> None:
+        self._lost_quorum = LostQuorum(self.directory)
+
+    def summary(self) -> str:
+        """Return the status line that `systemctl status` shows."""
+        if self.serving is not None:
+            return f"{self.serving.sessions.connected_count} agents are connected"
+        return self._last_error or "standing by"
+
+    def own_address(self) -> str:
+        """Return the address of this host if it is one of several coordinators, otherwise ""."""
+        config = coordinators.load(self.config)
+        return config.address if config else ""
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
+        if (self.directory / paths.FORCE_TAKEOVER.name).exists():
+            notify("READY=1")  # asking hosts that are lost takes a while
+        roll_back(self.directory)
+        self._take_over_if_forced()
+        while True:
+            config = coordinators.load(self.config)
+            if (self.directory / paths.DATABASE.name).exists():
+                with contextlib.closing(self.make(None)) as coordinator:
+                    await self._serve(coordinator)
+                move(self.directory, paths.DATABASE, paths.REPLICA)
+            elif config is not None:
+                notify("READY=1")
+                try:
+                    if await self._participate(Replica(self.directory, self.config, config)):
+                        move(self.directory, paths.REPLICA, paths.DATABASE)
+                except KubefortError as error:
+                    if (why := "; ".join(filter(None, (error.message, error.hint)))) != self._last_error:
+                        LOG.warning("cannot take part in leader election", error=str(error))
+                    self._last_error = why
+                    await asyncio.sleep(POLL_INTERVAL_S)
+            else:
+                raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
+
+    def _take_over_if_forced(self) -> None:
+        """If an operator forced a takeover, continue standalone from the last replicated state, as after a restore."""
+        marker = self.directory / paths.FORCE_TAKEOVER.name
+        if not marker.exists():
+            return
+        if not (self.directory / paths.DATABASE.name).exists():
+            try:
+                self._prepare_takeover()
+            except Refused as error:
+                LOG.warning("not taking over", error=str(error))
+                files.remove(marker)
+                return
+            move(self.directory, paths.REPLICA, paths.DATABASE)
+        with audit.local_command(self.directory, "TakeOver"):
+            take_over(self.directory, marker.read_text())
+        with contextlib.closing(self.make(None)) as coordinator:
+            coordinator.publisher.update_cluster(store_epoch=0)  # the other hosts delete their copies
+        files.remove(marker)
+
+    def _prepare_takeover(self) -> None:
+        """Bring the local copy up to date. Raises Refused if it is empty, or if another coordinator serves."""
+        config = coordinators.load(self.config)
+        if config is not None:
+            with (
+                contextlib.suppress(Unavailable),  # a key file is missing
+                contextlib.closing(Replica(self.directory, self.config, config)) as replica,
+            ):
+                replica.require_no_competing_leader(COMPETING_LEADER_S)
+                replica.catch_up_without_quorum()
+        with contextlib.closing(SqliteStore(self.directory / paths.REPLICA.name)) as store:
+            Records(store).require_cluster()
+
+    async def _participate(self, replica: Replica) -> bool:
+        """Follow the leader, and lead for at most one term. Return whether the state was handed over to this host."""
+        try:
+            while replica.wanted:
+                try:
+                    if await replica.in_thread(replica.step):
+                        return True
+                except KubefortError as error:
+                    await leaderless_shutdown.serve_if_requested(
+                        replica, self.directory, self.run_directory, self.make, self.listen
+                    )
+                    if isinstance(error, Unavailable) and self._countdown() is None:
+                        await self._lost_quorum.power_on_if_due(replica)
+                        await self._full_etcd.repair_if_due(replica)
+                    raise
+                self._full_etcd.reset()
+                self._lost_quorum.reset()
+                self._last_error = ""
+                if replica.is_leader:
+                    await self._lead(replica)
+                    break
+                await asyncio.sleep(POLL_INTERVAL_S)
+        finally:
+            await replica.in_thread(replica.close)
+        return False
+
+    def _countdown(self) -> cluster_shutdown.Countdown | None:
+        """Return the shutdown of the cluster that this host's agent has heard of, if any."""
+        return cluster_shutdown.load(self.run_directory / paths.COUNTDOWN.name)
+
+    async def _lead(self, replica: Replica) -> None:
+        address = replica.config.address
+        with contextlib.closing(self.make(replica.store)) as coordinator:
+            with coordinator.records.transaction():
+                coordinator.records.put_settings(Settings(address))
+                coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} is now the leader")
+            await replica.store.durable()
+            try:
+                await self._serve(coordinator, replica)
+            finally:
+                if (task := asyncio.current_task()) is not None and task.cancelling() and not self._countdown():
+                    await announcements.record_own(coordinator, address)
+                coordinator.events.flush()
+                with contextlib.suppress(Unavailable):
+                    await replica.store.durable()
+            if coordinator.moves.is_set():
+                await replica.store.hand_over(replica.config.address)
+
+    async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
+        """Serve until the state must migrate to the other store, or until the replica loses the lease or resigns."""
+        server, tasks = Server(coordinator), list[asyncio.Task[object]]()
+        if (countdown := self._countdown()) is not None:  # continue what an earlier leader or process began
+            coordinator.shutdown.begin(countdown)
+        try:
+            await server.start(self.listen)
+            self.serving, self.server = coordinator, server
+            notify("READY=1")
+            tasks += map(asyncio.create_task, (server.wait(), coordinator.moves.wait(), coordinator.resigns.wait()))
+            tasks += map(
+                asyncio.create_task,
+                (
+                    _wait_for_lease_loss(replica),
+                    _watch_for_competing_leader(replica),
+                    _report_notes(coordinator, replica),
+                )
+                if replica
+                else (),
+            )
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for each in done:
+                each.result()
+        finally:
+            self.serving = self.server = None
+            for each in tasks:
+                each.cancel()
+            await server.stop()
+
+
+async def _wait_for_lease_loss(replica: Replica) -> None:
+    while replica.is_leader:  # noqa: ASYNC110 - a lease expires without an event
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def _report_notes(coordinator: Coordinator, replica: Replica) -> None:
+    """Record the events of a repair that ran without a leader. Its note can arrive just after the election."""
+    for pause in (0.0, COMPETING_LEADER_S):
+        await asyncio.sleep(pause)
+        if note := await replica.in_thread(replica.take_note):
+            coordinator.events.record("", "EtcdNoSpace", note, warning=True)
+            coordinator.events.record("", "EtcdSpaceFreed", SPACE_FREED)
+    await asyncio.Event().wait()
+
+
+async def _watch_for_competing_leader(replica: Replica) -> None:
+    """Raise Refused if another coordinator serves twice in a row.
+
+    Once is no evidence: a previous leader that was frozen still responds until it notices that its lease has expired.
+    """
+    seen = False
+    while True:
+        await asyncio.sleep(COMPETING_LEADER_S)
+        try:
+            await asyncio.to_thread(replica.require_no_competing_leader, COMPETING_LEADER_S)
+            seen = False
+        except Refused:
+            if seen:
+                raise
+            seen = True

@@ -1,0 +1,72 @@
+"""The store operation: switch between one coordinator (SQLite) and one on each control-plane host (etcd)."""
+
+from __future__ import annotations
+
+from kubefort.errors import Refused
+from kubefort.model.cluster import StoreSetting
+from kubefort.model.coordinators import MIN_CONTROL_PLANES
+from kubefort.model.operation import StoreArguments
+from kubefort_coordinator.core.checks import replication
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.features.replication.store_phases import (
+    ChooseStoreAutomatically,
+    LeaveEtcd,
+    MigrateStore,
+    ReturnToEtcd,
+    StartCoordinators,
+)
+
+
+def phases(to: StoreSetting) -> tuple[Phase, ...]:
+    if to == "auto":
+        return (ChooseStoreAutomatically(),)
+    return (*((StartCoordinators(),) if to == "etcd" else ()), MigrateStore(to=to))
+
+
+def alone(coordinator: Coordinator, *work: Phase) -> tuple[Phase, ...]:
+    """Return `work`, which needs a single coordinator, between the phases that leave etcd and return to it.
+
+    The kind must list LeaveEtcd in `rechecks`, because a controller returns to etcd after the operation has stopped.
+    """
+    return (LeaveEtcd(), *work, ReturnToEtcd()) if replication.wanted(coordinator) else work
+
+
+def require_three_control_planes(control_planes: int) -> None:
+    if control_planes < MIN_CONTROL_PLANES:
+        raise Refused(
+            f"the etcd store needs at least 3 control-plane hosts to tolerate a failure (found {control_planes})",
+            "join more control-plane hosts, then run `kfctl coordinator store etcd`",
+        )
+
+
+def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
+    coordinator.records.require_bootstrapped_cluster()
+    if arguments.to == "etcd":
+        planes, own = coordinator.hosts.control_planes("node"), coordinator.records.settings().address
+        require_three_control_planes(len(planes))
+        if own not in [host.address for host in planes]:
+            raise Refused(
+                f"the coordinator at {own} does not run on a control-plane host",
+                "move it to one with `kfctl backup` and `kfctl coordinator restore`",
+            )
+
+
+def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
+    """Reset the epoch: state that was restored, or taken out of etcd by force, must not continue its old log."""
+    if coordinator.store_kind == "sqlite" and arguments.to == "etcd":
+        coordinator.publisher.update_cluster(store_epoch=0)
+
+
+OPERATION_TYPE = OperationType(
+    name="store",
+    arguments=StoreArguments,
+    title=lambda arguments: (
+        "Choose the store automatically" if arguments.to == "auto" else f"Move the coordinator state to {arguments.to}"
+    ),
+    hosts=lambda arguments: (),
+    phases=lambda arguments, _: phases(arguments.to),
+    check=check,
+    begin=begin,
+)

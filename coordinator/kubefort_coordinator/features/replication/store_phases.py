@@ -1,0 +1,207 @@
+"""Phases that move the coordinator state into or out of etcd."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.model.cluster import StoreKind
+from kubefort.system import files, paths
+from kubefort_coordinator.core.checks import health_gates, host_health, replication
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.engine.queue import RECONNECT_S
+from kubefort_coordinator.core.state.records import HealthBaseline, OperatorRecord
+from kubefort_coordinator.features.replication.etcd_store import PREFIX
+
+ROOT = "root@control-planes"
+
+
+@dataclass(frozen=True)
+class StartCoordinators(Phase):
+    """Copy the bundles to every control-plane host, start a standby coordinator there, and wait for a healthy etcd."""
+
+    name: ClassVar[str] = "start-coordinators"
+    deadline: ClassVar[float] = 1800.0
+
+    @property
+    def title(self) -> str:
+        return "Copy the bundles and start a coordinator on every control-plane host"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if not coordinator.records.require_cluster().store_epoch:
+            begin_epoch(coordinator)
+        waits = [host_health.healthy(coordinator, host.name) for host in coordinator.hosts.control_planes()]
+        return wait_for_all(waits if any(waits) else [await health_gates.etcd(coordinator, HealthBaseline())])
+
+
+@dataclass(frozen=True)
+class MigrateStore(Phase):
+    """Restart this coordinator with the other store. The coordinator that leads afterwards completes the phase."""
+
+    to: StoreKind = "etcd"
+    name: ClassVar[str] = "migrate-store"
+
+    @property
+    def title(self) -> str:
+        if self.to == "etcd":
+            return "Migrate the coordinator state to etcd"
+        return "Migrate the coordinator state to SQLite and remove it from the other hosts"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.store_kind != self.to:
+            if self.to == "etcd":
+                # The hosts may have lost their coordinators since the previous phase, if the operation was resumed.
+                if not isinstance(ready := await StartCoordinators().run(coordinator), Done):
+                    return ready
+                await delete_old_state(coordinator)
+            coordinator.moves.set()
+            return Wait("the coordinator to restart")
+        record = coordinator.records.require_cluster()
+        epoch = record.store_epoch if self.to == "etcd" else 0
+        coordinator.publisher.update_cluster(
+            cluster=msgspec.structs.replace(record.cluster, store=self.to), store_epoch=epoch
+        )
+        return DONE
+
+
+@dataclass(frozen=True)
+class ChooseStoreAutomatically(Phase):
+    """Record the setting. controllers/replicas.py follows it."""
+
+    name: ClassVar[str] = "choose-store-automatically"
+
+    @property
+    def title(self) -> str:
+        return "Let the number of control-plane hosts decide the store"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, store="auto"))
+        return DONE
+
+
+@dataclass(frozen=True)
+class MoveCoordinator(Phase):
+    """Before `host` is removed: let another coordinator lead and, if only that one remains, continue with SQLite."""
+
+    name: ClassVar[str] = "move-coordinator"
+
+    @property
+    def title(self) -> str:
+        return f"Hand over the coordinator of {self.host}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        others = [each for each in coordinator.hosts.control_planes("node") if each.name != self.host]
+        leads = all(each.address != coordinator.records.settings().address for each in others)
+        if coordinator.store_kind == "etcd" and leads and others:
+            waits = [host_health.healthy(coordinator, each.name) for each in others]
+            if not all(waits):
+                coordinator.resigns.set()
+                return Wait("another coordinator to lead")
+            if len(others) == 1:  # otherwise the only copy of the state would stay on the host that is removed
+                return Wait(waits[0], 1.0)
+        return await LeaveEtcd().run(coordinator) if len(others) <= 1 else DONE
+
+
+@dataclass(frozen=True)
+class LeaveEtcd(Phase):
+    """Continue as the only coordinator, without changing the cluster's `store` setting."""
+
+    name: ClassVar[str] = "leave-etcd"
+
+    @property
+    def title(self) -> str:
+        return "Switch to a single coordinator"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.store_kind == "etcd":
+            coordinator.moves.set()
+            return Wait("the coordinator to restart")
+        coordinator.publisher.update_cluster(store_epoch=0)
+        return _reconnected(coordinator)
+
+
+@dataclass(frozen=True)
+class DeleteOldState(Phase):
+    """Delete the coordinator state that a restore brought back."""
+
+    name: ClassVar[str] = "delete-old-state"
+
+    @property
+    def title(self) -> str:
+        return "Delete the old coordinator state from etcd"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        await delete_old_state(coordinator)
+        return DONE
+
+
+@dataclass(frozen=True)
+class ReturnToEtcd(Phase):
+    """Undo LeaveEtcd. If a control-plane host is missing, leave that to controllers/replicas.py."""
+
+    name: ClassVar[str] = "return-to-etcd"
+    deadline: ClassVar[float] = StartCoordinators.deadline
+
+    @property
+    def title(self) -> str:
+        return "Start a coordinator on every control-plane host again"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.store_kind == "etcd":
+            return DONE
+        if why := replication.blocker(coordinator):
+            if not isinstance(outcome := _reconnected(coordinator), Done):
+                return outcome
+            return Done(f"one coordinator for now: the others start automatically, after waiting for {why}")
+        return await MigrateStore(to="etcd").run(coordinator)
+
+
+def begin_epoch(coordinator: Coordinator) -> int:
+    """Have every control-plane host copy the bundles and start a coordinator, for a new log in etcd."""
+    epoch = int(coordinator.clock() * 1000)
+    ensure_keys(coordinator, epoch)
+    coordinator.publisher.update_cluster(store_epoch=epoch)
+    return epoch
+
+
+def ensure_keys(coordinator: Coordinator, epoch: int) -> None:
+    """Create the store key, and the operator ROOT unless its key is still admitted. A revoked key is never reused.
+
+    An admitted ROOT keeps its role, and the keys that its copies of kfctl.json got in a rotation of the fleet CA.
+    """
+    root = coordinator.records.operator(ROOT)
+    if root is not None and coordinator.pki.ensure_ha_keys(epoch, ROOT) in root.key_hashes:
+        return
+    files.remove(coordinator.directory / paths.LOCAL_OPERATOR / "tls.crt")
+    coordinator.records.put_operator(OperatorRecord(ROOT, (coordinator.pki.ensure_ha_keys(epoch, ROOT),), "admin"))
+    coordinator.events.record("", "OperatorCreated", f"created {ROOT} with the role admin and a new key")
+
+
+async def delete_old_state(coordinator: Coordinator) -> None:
+    """Delete the logs of earlier store epochs, so that a host that missed their end cannot lead from one.
+
+    An external etcd is left alone, because it may hold the logs of other clusters.
+    """
+    if coordinator.store_kind == "sqlite" and not coordinator.records.require_cluster().cluster.external_etcd:
+        async with coordinator.etcd() as etcd:
+            await etcd.delete_prefix(PREFIX)
+
+
+def _reconnected(coordinator: Coordinator) -> Outcome:
+    """Wait for the agents on the control-plane hosts to report, unless they have been away for a while.
+
+    Every agent reconnects when it learns that there are several coordinators.
+    """
+    sessions = coordinator.sessions
+    return wait_for_all(
+        [
+            f"the agent on {host.name} to reconnect"
+            for host in coordinator.hosts.control_planes()
+            if (sessions.session(host.name).status is None or not sessions.session(host.name).connections)
+            and sessions.disconnected_for(host.name) < RECONNECT_S
+        ],
+        1.0,
+    )

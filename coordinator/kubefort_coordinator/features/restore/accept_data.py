@@ -1,0 +1,64 @@
+"""The accept-etcd-data operation: continue with the older or other data that etcd has come back with."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.model.etcd_operation import AcceptEtcdDataArguments
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.phases.nodes import RegisterNodes
+from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.features.backups import etcd_data
+from kubefort_coordinator.features.restore.etcd import accept_data, after_snapshot
+
+
+@dataclass(frozen=True)
+class AcceptData(Phase):
+    """Take etcd's data for the cluster's, and restart the kubelets, which have cached newer objects."""
+
+    name: ClassVar[str] = "accept-data"
+
+    @property
+    def title(self) -> str:
+        return "Accept the data in etcd, and restart the kubelets"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        accept_data(coordinator)
+        return DONE
+
+
+def _phases(arguments: AcceptEtcdDataArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    return (
+        AcceptData(),
+        ApplyObjects(),
+        ApplyCoreComponents(),
+        RegisterNodes(hosts=arguments.hosts),
+        *after_snapshot(coordinator),
+    )
+
+
+def _resolve(_: AcceptEtcdDataArguments, coordinator: Coordinator) -> AcceptEtcdDataArguments:
+    """Wait only for the hosts that can follow."""
+    names = (host.name for host in coordinator.hosts.members() if not coordinator.hosts.is_paused(host.name))
+    return AcceptEtcdDataArguments(tuple(name for name in names if coordinator.sessions.session(name).connections))
+
+
+def _warnings(_: AcceptEtcdDataArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    problem = coordinator.records.require_cluster().data_problem
+    return (f"{problem}; new snapshots of this data will expire the earlier snapshots",) if problem else ()
+
+
+OPERATION_TYPE = OperationType(
+    name="accept-etcd-data",
+    arguments=AcceptEtcdDataArguments,
+    title=lambda _: "Accept the data in etcd",
+    hosts=lambda _: (),
+    phases=_phases,
+    precheck=etcd_data.watch,
+    resolve=_resolve,
+    satisfied=lambda _, coordinator: not coordinator.records.require_bootstrapped_cluster().data_problem,
+    warnings=_warnings,
+)

@@ -1,0 +1,130 @@
+"""The restore operation: bring a cluster back on one new host after the loss of all control-plane hosts.
+
+daemon.restore_cluster journals it in the state from a backup, after it has replaced the lost hosts with the new one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import Refused
+from kubefort.model.restore import RestoreClusterArguments
+from kubefort_coordinator.core.checks import replication
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError
+from kubefort_coordinator.core.clients.kubernetes.node_labels import lost_role_taint
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.phases.control_plane import StartControlPlane, WaitForApiServer
+from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts
+from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
+from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.addons import charts
+from kubefort_coordinator.features.addons.phases import InstallAddon
+from kubefort_coordinator.features.health.phases import final_check
+from kubefort_coordinator.features.replication.store_phases import DeleteOldState
+from kubefort_coordinator.features.restore import etcd
+from kubefort_coordinator.features.restore.confirm_restore import ConfirmRestore
+
+LEASES = (
+    "/registry/masterleases/",
+    "/registry/leases/kube-system/kube-controller-manager",
+    "/registry/leases/kube-system/kube-scheduler",
+)
+
+
+@dataclass(frozen=True)
+class ReleaseLeases(Phase):
+    """Delete the leases of the lost control plane before the new one reads them. Each would hold it up for 15 s."""
+
+    name: ClassVar[str] = "release-leases"
+
+    @property
+    def title(self) -> str:
+        return "Release the leases of the lost control plane"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        async with coordinator.etcd() as client:
+            for prefix in LEASES:
+                await client.delete_prefix(prefix)
+        return DONE
+
+
+@dataclass(frozen=True)
+class DeleteLostNodes(Phase):
+    """Delete nodes and their pods. Kubernetes would take a minute to delete the pods and so to replace them.
+
+    If one of them ran workloads because an operator removed its taint, so does `host`.
+    """
+
+    nodes: tuple[str, ...] = ()
+    name: ClassVar[str] = "delete-lost-nodes"
+
+    @property
+    def title(self) -> str:
+        return f"Delete the lost nodes {format_names(self.nodes)} and their pods"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        kubernetes = coordinator.kubernetes()
+        for node in self.nodes:
+            if (found := await kubernetes.get("Node", node)) and lost_role_taint(found):
+                coordinator.publisher.update_host(self.host, untainted=True)
+            await kubernetes.delete_node(node)
+            for pod in await kubernetes.list("Pod", fields=f"spec.nodeName={node}"):
+                with contextlib.suppress(ApiError):  # an admission webhook may be down; Kubernetes tries again later
+                    await kubernetes.delete("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"], force=True)
+        return DONE
+
+
+def phases(arguments: RestoreClusterArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    host, snapshot = arguments.host, arguments.snapshot
+    from_snapshot = (
+        etcd.TryRestore(host, snapshot, (host,)),
+        etcd.RestoreEtcd(host, snapshot=snapshot),
+        ReleaseLeases(),
+        *((DeleteOldState(),) if replication.wanted(coordinator) else ()),
+    )
+    # Add-ons may run on workers, which the restore does not wait for.
+    is_alone = all(each.name == host for each in coordinator.records.hosts())
+    return (
+        Preflight(hosts=(host,)),
+        PrepareHosts(hosts=(host,)),
+        *(from_snapshot if snapshot else (StartControlPlane(host),)),
+        WaitForApiServer(host),
+        *((DeleteLostNodes(host, nodes=arguments.lost),) if arguments.lost else ()),
+        ApplyObjects(),
+        StartNodes(hosts=(host,)),
+        ApplyCoreComponents(),
+        *(InstallAddon(addon=name) for name in arguments.addons),
+        RegisterNodes(hosts=(host,)),
+        *(etcd.after_snapshot(coordinator) if snapshot else ()),
+        ConfirmRestore(),
+        *((final_check(coordinator.records.require_cluster().cluster, (host,), joining=True),) if is_alone else ()),
+    )
+
+
+def check(arguments: RestoreClusterArguments, coordinator: Coordinator) -> None:
+    """Raise Refused unless the state was prepared for this operation, and the snapshot and the charts are usable."""
+    if not coordinator.records.is_unconfirmed() or coordinator.hosts.control_planes("prepared"):
+        raise Refused("the cluster has control-plane hosts", "run `kfctl restore` on a new host")
+    cluster = coordinator.records.require_cluster().cluster
+    for addon in (each for each in cluster.addons if each.name in arguments.addons):
+        charts.require_installable(coordinator, cluster, addon)
+    if arguments.snapshot:
+        etcd.check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+
+
+OPERATION_TYPE = OperationType(
+    name="restore",
+    arguments=RestoreClusterArguments,
+    title=lambda arguments: f"Restore the cluster on {arguments.host}",
+    hosts=lambda arguments: (arguments.host,),
+    phases=phases,
+    check=check,
+    begin=lambda _, coordinator: etcd.new_token(coordinator),
+    rechecks=(etcd.TryRestore.name,),
+    ended=etcd.ended,
+)

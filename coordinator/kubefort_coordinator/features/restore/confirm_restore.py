@@ -1,0 +1,80 @@
+"""The confirm-restore operation: an operator accepts the state from a backup, and automatic operations start again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.model.access import ROLES
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import ConfirmRestoreArguments
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
+from kubefort_coordinator.features.service_addresses import keys
+
+LISTED_HOSTS = 50
+
+
+@dataclass(frozen=True)
+class ConfirmRestore(Phase):
+    """Let the scheduler and the controllers act again. A host that was revoked since may know the Service key."""
+
+    name: ClassVar[str] = "confirm-restore"
+
+    @property
+    def title(self) -> str:
+        return "Allow automatic snapshots, repairs and reboots again"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        with coordinator.publisher.transaction():
+            keys.mark_exposed(coordinator)
+            coordinator.publisher.update_cluster(unconfirmed=False)
+        return DONE
+
+
+def operators_with_access(coordinator: Coordinator) -> str:
+    """Return the names and roles of the operators that have a valid key, admins first."""
+    operators = [each for each in coordinator.records.operators() if each.key_hashes]
+    return ", ".join(f"{each.name} ({role})" for role in reversed(ROLES) for each in operators if each.role == role)
+
+
+def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """List what the backup has brought back, although an operator may have revoked or removed it since."""
+    records, found = coordinator.records, []
+    found.append(
+        f"these operators have access: {operators_with_access(coordinator)}; "
+        "if you revoked one after the backup, first run `kfctl operator revoke NAME`"
+    )
+    hosts = sorted((host for host in records.hosts() if host.key_hashes), key=lambda host: host.role != CONTROL_PLANE)
+    if hosts:
+        found.append(
+            f"these hosts have access: {format_names([host.name for host in hosts], LISTED_HOSTS)}; "
+            "if you revoked or removed one after the backup, first run `kfctl node revoke HOST`"
+        )
+    if away := [host.name for host in hosts if not coordinator.sessions.session(host.name).connections]:
+        found.append(f"these hosts are not connected: {format_names(away, LISTED_HOSTS)}; wait unless they are lost")
+    if addons := [each.name for each in records.require_cluster().cluster.all_addons]:
+        found.append(
+            f"the backup has these add-ons: {', '.join(addons)}; "
+            "if you changed or removed one after the backup, run `kfctl apply` with your current cluster.yaml"
+        )
+    if pool := records.require_cluster().cluster.service_load_balancer:
+        found.append(
+            f"Services lose any address outside the pool {format_names(pool.ranges())}; "
+            "if you changed the pool after the backup, first run `kfctl apply` with your current cluster.yaml"
+        )
+    return tuple(found)
+
+
+OPERATION_TYPE = OperationType(
+    name="confirm-restore",
+    arguments=ConfirmRestoreArguments,
+    title=lambda arguments: "Confirm the restored coordinator state",
+    hosts=lambda arguments: (),
+    phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore()),
+    satisfied=lambda arguments, coordinator: not coordinator.records.is_unconfirmed(),
+    warnings=warnings,
+)

@@ -1,0 +1,91 @@
+"""The force-sync operation: make a diverged host match the coordinator state that was restored from a backup."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+from kubefort.errors import Refused
+from kubefort.model.operation import ForceSyncArguments
+from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
+
+_LEARNED = ("secrets", "rotating_keys", "key_versions", "vip_keys", "vip_send_key", "vip_auth", "etcd", "stage")
+
+
+@dataclass(frozen=True)
+class ForceSync(Phase):
+    """Make the coordinator state authoritative for the host, and wait until the host has converged."""
+
+    name: ClassVar[str] = "force-sync"
+
+    @property
+    def title(self) -> str:
+        return f"Force {self.host} to match the coordinator state"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.fencing.force_sync(self.host)
+        wait = not_converged(coordinator, self.host)
+        return Wait(wait) if wait else DONE
+
+
+def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the host is unknown, is not connected or has not diverged, or the restore is unconfirmed."""
+    coordinator.records.require_host(arguments.host)
+    coordinator.records.require_confirmed()
+    if not coordinator.fencing.diverged_fields(arguments.host):
+        raise Refused(
+            f"{arguments.host} is not connected, or already matches the coordinator state",
+            "run `kfctl doctor` to list the hosts that have diverged",
+        )
+
+
+def require_current_keys(coordinator: Coordinator) -> None:
+    """Raise Refused if a control-plane host may have keys that a restored coordinator has yet to learn."""
+    coordinator.records.require_confirmed()
+    for host in coordinator.records.control_plane_hosts():
+        if host.key_hashes and coordinator.fencing.diverged_fields(host.name):
+            raise Refused(
+                f"{host.name} has diverged from the restored coordinator state, and may have newer keys",
+                f"run `kfctl coordinator force-sync {host.name}` first",
+            )
+
+
+def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name what the host loses. Values are left out, because settings can hold secrets."""
+    host, held = arguments.host, coordinator.fencing.newer_spec(arguments.host)
+    fields, found = coordinator.fencing.diverged_fields(host), []
+    if held is not None and "cluster" in fields:
+        published = coordinator.publisher.spec(host).cluster
+        names = [
+            each.encode_name
+            for each in msgspec.structs.fields(published)
+            if getattr(held.cluster, each.name) != getattr(published, each.name) and each.name != "kubernetes_version"
+        ]
+        if names:
+            found.append(
+                f"these settings on {host} revert to the backup, which restarts the components that use them: "
+                f"{', '.join(names)}; afterwards, run `kfctl apply` with your current cluster.yaml"
+            )
+    if {"peers", "routes"} & {*fields}:
+        found.append(
+            f"{host} loses its routes to the hosts that joined after the backup, unless you add them again first"
+        )
+    if rest := [name for name in fields if name not in ("cluster", "peers", "routes", *_LEARNED)]:
+        found.append(f"these parts of the spec of {host} revert to the backup: {', '.join(rest)}")
+    return tuple(found)
+
+
+OPERATION_TYPE = OperationType(
+    name="force-sync",
+    arguments=ForceSyncArguments,
+    title=lambda arguments: f"Force-sync {arguments.host}",
+    hosts=lambda arguments: (arguments.host,),
+    phases=lambda arguments, _: (LearnKeys(arguments.host), LearnHosts(arguments.host), ForceSync(arguments.host)),
+    check=check,
+    warnings=warnings,
+)

@@ -1,0 +1,324 @@
+"""Turn a backup into the state of a coordinator that restores the cluster on one new host.
+
+Everything happens in a directory of its own, which no coordinator uses until `kfctl restore` renames it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from kubefort.config import bgp
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.kubeadm.addresses import canonical, endpoint, host_port, split_endpoint
+from kubefort.kubeadm.upgrades import sort_key
+from kubefort.model import document
+from kubefort.model.bundle import read_manifest
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
+from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
+from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
+from kubefort.model.versions import parse
+from kubefort.system import files
+from kubefort_coordinator.core.api import bundle_admission, claims
+from kubefort_coordinator.core.api.enrolment import check_families, check_unique
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.render import free_pod_index, node_of, run_modes, running_version
+from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.core.state.records import HostRecord, LabelsAndTaints, Settings, SnapshotRecord
+from kubefort_coordinator.core.util.disk_space import require_disk_space
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.addons import content
+from kubefort_coordinator.features.backups import backup, backup_file, snapshots, snapshots_s3
+from kubefort_coordinator.features.restore.confirm_restore import operators_with_access
+from msgspec.structs import replace
+
+PAUSE_S = 7 * 86400.0
+"""How long workers stay paused if the bundle is not the one that they run."""
+_PAUSED = (
+    "the bundle has other files than the workers run, so the workers are paused for 7 days; pass the original bundle "
+    "instead, or afterwards run `kfctl node unpause HOST` for one worker at a time"
+)
+
+
+async def prepare(directory: Path, request: RestoreRequest, secret: str) -> RestorePlan:
+    """Fill the empty `directory`, and verify the snapshot and the bundles. Raises KubefortError."""
+    file, download = Path(request.source), directory / "download"
+    name = request.source
+    if request.source.startswith("s3://"):
+        file, name = download, await snapshots_s3.download_backup(request.source, request.s3_endpoint, download)
+    try:
+        contents = backup_file.read_state(file, secret)
+    except InvalidInput as error:  # the operator does not know the path of a download
+        raise InvalidInput(error.message.replace(str(file), name), error.hint) from error
+    require_disk_space(directory, 3 * sum(map(len, contents.values())), "unpacking the backup")
+    old_coordinator = backup.restore(contents, directory, request.facts.address)
+    with contextlib.closing(Coordinator(directory)) as coordinator:
+        old = coordinator.records.require_bootstrapped_cluster().cluster
+        snapshot = _take_snapshot(coordinator, file, contents.get(backup_file.SNAPSHOT_RECORD))
+        files.remove(download)
+        if snapshot is not None:
+            await _require_intact(coordinator, snapshot, name)
+        planes = coordinator.records.control_plane_hosts()
+        moved = not any(_is_local(request, each.address) for each in planes)
+        lost = [each for each in coordinator.records.hosts() if _is_lost(each, request)]
+        _settle_operations(coordinator)
+        cluster = _settings(coordinator.records.require_cluster().cluster, request, planes, moved=moved)
+        host = _replace_hosts(coordinator, cluster, lost, request)
+        with coordinator.publisher.transaction():
+            for each in coordinator.hosts.members() if moved else ():
+                coordinator.publisher.update_host(each.name, left_behind=not _is_local(request, each.address))
+        workers = tuple(each.name for each in coordinator.records.hosts() if each.name != host.name)
+        notes = (f"the backup is {name}", *_consequences(coordinator, old, snapshot, lost, host))
+        addresses = {old_coordinator, *(each.address for each in planes)}
+        spec = coordinator.publisher.spec(host.name)
+        ca = coordinator.credentials.ca  # an external etcd may still run at the address of a lost host
+        signers = (ca("kubernetes"), *(() if old.external_etcd else (ca("etcd"),)))
+        cas = "\n".join((coordinator.pki.fleet_bundle, *(each.certificate for each in signers)))
+        plan = RestorePlan(request, tuple(sorted(addresses)), cas, workers, notes, spec, cluster.trusted_keys)
+        given = {read_manifest(Path(each)).kubernetes_version for each in request.bundles}
+        if missing := {cluster.kubernetes_version, *host.overrides.values()} - given:
+            return replace(plan, missing_bundles=tuple(sorted(missing)))
+        notes += await _add_bundles(coordinator, request, host)
+        if snapshot is not None:
+            await snapshots.verify(coordinator, snapshot)
+        nodes = tuple(each.name for each in lost if each.name != host.name)
+        addons = content.using_endpoint(coordinator) if cluster.endpoint != old.endpoint else []
+        names = tuple(each.name for each in addons)
+        arguments = RestoreClusterArguments(host.name, snapshot.name if snapshot else "", nodes, names)
+        state = Runner(coordinator, OPERATION_TYPES, interruption).begin(
+            "restore", arguments, requested_by="local/root"
+        )
+        steps, spec = tuple(phase.title for phase in state.phases), coordinator.publisher.spec(host.name)
+        return replace(plan, consequences=notes, spec=spec, operation=state.id, steps=steps)
+
+
+def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None) -> SnapshotRecord | None:
+    """Replace the records of snapshots, whose files are lost, with the one in the backup. None for an external etcd."""
+    for each in coordinator.records.snapshots():
+        coordinator.records.delete_snapshot(each.name)
+    if coordinator.records.require_cluster().cluster.external_etcd:
+        return None
+    if described is None:
+        raise Refused(
+            "the backup contains no etcd snapshot, because etcd was down when it was made",
+            "use another backup; to restore only the coordinator, run `kfctl coordinator restore`",
+        )
+    record = document.decode(described, SnapshotRecord, "the backup's snapshot record")
+    snapshots.check_syntax(record.name)
+    snapshots.require_space_for(coordinator, record.data_size)
+    target = snapshots.directory(coordinator) / record.artifact.name
+    member = target.with_name(backup_file.SNAPSHOT)
+    backup_file.copy_snapshot(file, member)
+    backup_file.write(target, member)  # without the state, which the hosts need not keep
+    member.unlink()
+    size, sha256 = target.stat().st_size, files.sha256(target)
+    record = replace(record, size=size, sha256=sha256, imported=True, uploaded=False, backup=False)
+    coordinator.records.put_snapshot(record)
+    return record
+
+
+async def _require_intact(coordinator: Coordinator, snapshot: SnapshotRecord, name: str) -> None:
+    """Raise InvalidInput unless the backup `name` has the etcd data that was saved. This needs no bundle."""
+    try:
+        async with snapshots.decrypted(coordinator, snapshot) as plain:
+            why = "" if files.sha256(plain) == snapshot.data_sha256 else "it is not the one that was saved"
+    except KubefortError as error:
+        why = str(error.__cause__ or error.message)
+    if why:
+        raise InvalidInput(
+            f"the etcd snapshot in {name} is damaged: {why}",
+            "use another copy or an earlier backup (in S3, pass its full URL); nothing was changed",
+        )
+
+
+def _is_local(request: RestoreRequest, address: str) -> bool:
+    own = ipaddress.ip_address(address.partition("/")[0])
+    return any(own in ipaddress.ip_network(each, strict=False) for each in request.networks)
+
+
+def _is_lost(host: HostRecord, request: RestoreRequest) -> bool:
+    """Return whether a host is removed: any but a worker that is a full member, and that is not replaced."""
+    facts = request.facts
+    is_replaced = host.name == facts.hostname or canonical(host.address) == canonical(facts.address)
+    is_replaced |= bool(facts.machine_id) and host.facts.machine_id == facts.machine_id
+    return host.role == CONTROL_PLANE or is_replaced or not host.joined or host.leaving or host.stage == "absent"
+
+
+def _settle_operations(coordinator: Coordinator) -> None:
+    """End what was unfinished at the time of the backup. An upgrade stops at the oldest control-plane version."""
+    records = coordinator.records
+    for each in records.operations():
+        if each.deferred:
+            records.delete_operation(each.state.id)
+        elif each.state.status != "succeeded":
+            journal.update(records, each, status="aborted", phases=(), hint="", next="")
+    record = records.require_cluster()
+    versions = {host.name: running_version(record, host) for host in records.hosts()}
+    planes = (versions[host.name] for host in records.control_plane_hosts())
+    version = min(planes, key=lambda each: sort_key(parse(each)), default=record.cluster.kubernetes_version)
+    with coordinator.publisher.transaction():
+        for host in records.hosts():  # no operation is left to withdraw its requests
+            coordinator.publisher.update_host(
+                host.name,
+                version="" if versions[host.name] == version else versions[host.name],
+                node_upgrade=None,
+                smoke_test=None,
+                self_upgrade=None,
+                containerd="",
+                reboot=replace(host.reboot, request=None),
+            )
+        cluster = replace(record.cluster, kubernetes_version=version)
+        coordinator.publisher.update_cluster(
+            cluster=cluster, upgrade=None, health_baseline=None, store_epoch=0, other_vips=()
+        )
+
+
+def _settings(old: Cluster, request: RestoreRequest, planes: list[HostRecord], *, moved: bool) -> Cluster:
+    """Return the settings for the new host. Raises Refused if an address that they keep is on another network."""
+    vip, pool = old.vip, old.service_load_balancer
+    stale = {}
+    if request.vip and vip is not None:
+        vip = replace(vip, address=request.vip, interface="" if moved else vip.interface)
+    elif request.vip:
+        raise InvalidInput("the cluster has no virtual IP", "omit --vip, and add one with `kfctl apply` afterwards")
+    elif vip is not None and vip.mode == "layer2" and moved and not _is_local(request, vip.address):
+        stale["--vip"] = f"the virtual IP {vip.address}"
+    ranges = pool.ranges("layer2") if pool else ()
+    if request.service_addresses:
+        pool = (pool or ServiceLoadBalancer()).with_layer2(request.service_addresses)
+    elif ranges and moved and not any(_is_local(request, str(parse_range(each).first)) for each in ranges):
+        stale["--service-addresses"] = f"the Service addresses {', '.join(ranges)}"
+    if stale:
+        raise Refused(
+            f"this host ({request.facts.address}) is on another network than {' and '.join(stale.values())}",
+            f"pass {' and '.join(stale)} with unused addresses in this network; nothing was changed",
+        )
+    cluster = replace(old, vip=vip, service_load_balancer=pool)
+    cluster = replace(cluster, endpoint=request.endpoint or _endpoint(old, vip, request.facts.address, planes))
+    known = {str(each) for each in validate(old)}
+    if errors := [str(each) for each in validate(cluster) if each.severity == "error" and str(each) not in known]:
+        raise InvalidInput("; ".join(errors), "fix --vip, --endpoint or --service-addresses; nothing was changed")
+    return cluster
+
+
+def _endpoint(old: Cluster, vip: VirtualIP | None, address: str, planes: list[HostRecord]) -> str:
+    """Return the endpoint, which follows the virtual IP, and moves from a lost host to the new one."""
+    if not old.endpoint:
+        return ""
+    known, port = split_endpoint(old.endpoint)
+    successors = {canonical(each): address for host in planes for each in (host.address, host.name)}
+    if old.vip is not None and vip is not None:
+        successors[canonical(old.vip.address.partition("/")[0])] = vip.address.partition("/")[0]
+    return host_port(successors[canonical(known)], port) if canonical(known) in successors else old.endpoint
+
+
+def _replace_hosts(
+    coordinator: Coordinator, cluster: Cluster, lost: list[HostRecord], request: RestoreRequest
+) -> HostRecord:
+    """Delete the lost hosts, and record the new one. With a lost host's name, it takes over that host's Node."""
+    records, facts, record = coordinator.records, request.facts, coordinator.records.require_cluster()
+    names = {each.name for each in lost}
+    metadata = {each.name: LabelsAndTaints(each.labels, each.taints, each.untainted) for each in lost}
+    metadata = {name: each for name, each in metadata.items() if each != LabelsAndTaints()}
+    with coordinator.publisher.transaction():
+        for name in names:
+            records.delete_host(name)
+        check_unique(facts, records.hosts())
+        host = HostRecord(
+            name=facts.hostname,
+            role=CONTROL_PLANE,
+            address=facts.address,
+            facts=facts,
+            pod_index=free_pod_index(records.hosts()),
+            key_step=record.rotation.done if record.rotation else "",
+            overrides=record.overrides,
+            ignored_checks=request.ignored_checks,
+            enrolled=coordinator.clock(),
+            untainted=any(each.untainted for each in lost),  # the pods of that host need a place
+        )
+        for each in (each for each in lost if each.name == host.name):
+            own = {name: getattr(each, name) for name in ("pod_index", "labels", "taints", "run_modes", "kubelet")}
+            host = replace(host, **own)
+        _require_peers(cluster, host, lost)
+        records.put_host(host)
+        records.put_settings(Settings(host.address, moved=True))  # workers that reach the API read it from their Nodes
+        coordinator.publisher.update_cluster(
+            cluster=replace(cluster, endpoint=endpoint(cluster, node_of(cluster, host))),
+            first=host.name,
+            expected=tuple(each for each in record.expected if each.name not in {*names, host.name}),
+            node_metadata={name: each for name, each in (record.node_metadata | metadata).items() if name != host.name},
+            reverted_term=record.term,
+        )
+        check_families(cluster, host)
+        claims.check_addresses(records.require_cluster(), host, records)
+    return host
+
+
+def _require_peers(cluster: Cluster, host: HostRecord, lost: list[HostRecord]) -> None:
+    """Raise Refused if the host has no BGP peer for what it must announce. Peers follow a host's name and labels."""
+    is_ignored = {"bgp", "all"} & {name.lower() for name in host.ignored_checks}
+    if not is_ignored and list(bgp.host_problems(cluster, HostEntry(host.name, host.role, labels=host.labels))):
+        names = format_names([each.name for each in lost if each.role == CONTROL_PLANE])
+        raise Refused(
+            f"{host.name} lacks the BGP peers that a control-plane host of this cluster needs",
+            f"give this host the hostname of the lost host in its rack ({names}); nothing was changed",
+        )
+
+
+async def _add_bundles(coordinator: Coordinator, request: RestoreRequest, host: HostRecord) -> tuple[str, ...]:
+    """Add the bundles, and return the consequences. Raises Refused if they lack what `host` needs."""
+    notes: tuple[str, ...] = ()
+    for directory in map(Path, request.bundles):
+        try:
+            bundle_admission.require_no_replacement(coordinator, read_manifest(directory))
+        except Refused:  # the old bundle may be lost with the hosts, which must not prevent the restore
+            with coordinator.publisher.transaction():
+                for worker in coordinator.hosts.members():
+                    coordinator.publisher.update_host(worker.name, paused_until=coordinator.clock() + PAUSE_S)
+            notes = (_PAUSED,)
+        await bundle_admission.add(coordinator, directory)
+    cluster = coordinator.records.require_cluster().cluster
+    require_image(cluster, coordinator.bundles.artifacts(cluster.kubernetes_version))
+    units = [name for name, mode in run_modes(cluster, host).items() if mode == "systemd"]
+    coordinator.bundles.require_binaries(cluster.kubernetes_version, units)
+    return notes
+
+
+def _consequences(
+    coordinator: Coordinator, old: Cluster, snapshot: SnapshotRecord | None, lost: list[HostRecord], host: HostRecord
+) -> Iterator[str]:
+    record = coordinator.records.require_cluster()
+    cluster = record.cluster
+    if snapshot is None:
+        yield f"the external etcd at {format_names(cluster.external_etcd)} is not changed, and keeps its data"
+    else:
+        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(snapshot.created))
+        yield f"all changes made after {taken} will be lost"
+    dropped = format_names([f"{each.name} ({each.address})" for each in lost], 20)
+    yield f"these hosts are removed, with the data on their disks, and must stay powered off: {dropped}"
+    if workers := [each.name for each in coordinator.hosts.members()]:
+        yield f"these workers stay, and have access: {format_names(workers, 20)}"
+    if away := [each.name for each in coordinator.hosts.members() if each.left_behind]:
+        yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(away, 20)}"
+    yield f"these operators have access, even if you revoked them later: {operators_with_access(coordinator)}"
+    address = canonical(split_endpoint(cluster.endpoint)[0])
+    if address not in map(canonical, (host.address, cluster.vip.address.partition("/")[0] if cluster.vip else "")):
+        yield f"you must point the endpoint {cluster.endpoint} at {host.address}, or pass --endpoint"
+    if old.endpoint and cluster.endpoint != old.endpoint:
+        yield f"the API moves from {old.endpoint} to {cluster.endpoint}, so other kubeconfigs must be updated"
+    if cluster.service_load_balancer != old.service_load_balancer:
+        yield "Services lose any address outside the new pool"
+    if cluster.etcd_snapshots.s3 is not None:
+        store = snapshots_s3.bucket(coordinator)
+        yield f"new snapshots go to {store}, and expire the ones there; if this is only a test, block access to it"
+    if cluster.external_cas:
+        yield "the restore waits until you have signed the new host's CSRs; see `kfctl certs csr`"
+    if record.rotation is not None:
+        yield f"the rotation of {', '.join(record.rotation.keys)} is unfinished: run its `kfctl certs` command again"

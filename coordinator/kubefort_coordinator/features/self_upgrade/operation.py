@@ -1,0 +1,157 @@
+"""The self-upgrade operation: replace Kubefort's packages, the coordinator's first. Kubernetes keeps running."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+import kubefort
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import SelfUpgradeArguments
+from kubefort.model.spec import SelfUpgradeSpec
+from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.checks import host_health
+from kubefort_coordinator.core.clients.etcd.quorum import stop_blocker
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Outcome, Phase, wait_for_all
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
+from kubefort_coordinator.features.replication.store import alone
+from kubefort_coordinator.features.replication.store_phases import LeaveEtcd
+from kubefort_coordinator.features.self_upgrade import packages
+from kubefort_coordinator.features.self_upgrade.result import version_of
+
+
+def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    first = _coordinator_host(arguments, coordinator)
+    others = rollout.batches(arguments, coordinator, (name for name in arguments.hosts if name not in first))
+    work = rollout.phases(
+        arguments,
+        coordinator,
+        lambda batch: [InstallPackages("", arguments.version, arguments.rollback_timeout_s, hosts=batch)],
+        order=[*((name,) for name in first), *others],
+        before=[AddPackages(version=arguments.version, directories=arguments.directories)],
+    )
+    planes = any(coordinator.records.require_host(name).role == CONTROL_PLANE for name in arguments.hosts)
+    # An older coordinator may be unable to read what a newer one writes.
+    return alone(coordinator, *work) if planes else work
+
+
+def _coordinator_host(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> list[str]:
+    """Return the coordinator's host if the upgrade includes it."""
+    address, hosts = coordinator.records.settings().address, map(coordinator.records.require_host, arguments.hosts)
+    return [host.name for host in hosts if address in (host.address, *host.facts.addresses)]
+
+
+def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
+    """Raise an error if the new or rollback packages are missing, or the coordinator would not be upgraded."""
+    coordinator.records.require_bootstrapped_cluster()
+    rollout.check(arguments, coordinator)
+    if not 10 <= arguments.rollback_timeout_s <= 900:
+        raise InvalidInput(
+            f"--rollback-timeout is out of range: {arguments.rollback_timeout_s} s", "use a value between 10s and 15m"
+        )
+    if not _coordinator_host(arguments, coordinator) and arguments.version != kubefort.__version__:
+        raise Refused(
+            f"the coordinator runs {kubefort.__version__} and must be upgraded first, but its host is not included",
+            f"include that host; if it is not in the cluster, install the {arguments.version} packages on it manually",
+        )
+    keys = coordinator.records.require_cluster().cluster.trusted_keys
+    available = dict(packages.read(Path(directory), keys) for directory in arguments.directories)
+    for name in arguments.hosts:
+        machine = coordinator.records.require_host(name).facts.architecture
+        for version in filter(None, (arguments.version, version_of(coordinator, name))):
+            if version not in available:
+                available[version] = coordinator.packages.of(version, keys)
+            packages.for_host(available[version], version, name, machine)
+
+
+def ended(coordinator: Coordinator) -> None:
+    """Clear the errors, which have been reported, so that the next operation retries."""
+    rollout.ended(coordinator)
+    for host in coordinator.hosts.members():
+        coordinator.publisher.update_host(host.name, self_upgrade_error="")
+
+
+OPERATION_TYPE = OperationType(
+    name="self-upgrade",
+    arguments=SelfUpgradeArguments,
+    title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
+    hosts=lambda arguments: arguments.hosts,
+    phases=phases,
+    resolve=rollout.resolve,
+    check=check,
+    rechecks=(LeaveEtcd.name,),
+    ended=ended,
+    warnings=rollout.warnings,
+)
+
+
+@dataclass(frozen=True)
+class AddPackages(Phase):
+    """Verify and store the packages on the coordinator, and delete versions that no host runs or needs."""
+
+    version: str = ""
+    directories: tuple[str, ...] = ()
+    name: ClassVar[str] = "add-packages"
+
+    @property
+    def title(self) -> str:
+        return "Verify and store the packages"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        used = {version_of(coordinator, host.name) for host in coordinator.hosts.members()}
+        if all(used):
+            await asyncio.to_thread(coordinator.packages.prune, {self.version, *used})
+        for directory in self.directories:
+            keys = coordinator.records.require_cluster().cluster.trusted_keys
+            await asyncio.to_thread(coordinator.packages.add, Path(directory), keys)
+        return DONE
+
+
+@dataclass(frozen=True)
+class InstallPackages(BatchPhase):
+    """Upgrade healthy hosts at once, with automatic rollback, and wait until they are healthy on the new version."""
+
+    version: str = ""
+    rollback_timeout_s: int = 0
+    name: ClassVar[str] = "install-packages"
+    deadline: ClassVar[float] = 1800.0
+
+    @property
+    def title(self) -> str:
+        return f"Install Kubefort {self.version} on {format_names(self.hosts)}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return wait_for_all([self._upgrade_host(coordinator, name) for name in self.hosts])
+
+    def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
+        host, wait = coordinator.records.require_host(name), host_health.healthy(coordinator, name)
+        if host.self_upgrade_error:
+            raise KubefortError(
+                f"{name} {host.self_upgrade_error}",
+                f"run `journalctl -u kubefort-self-upgrade -u kubefort-agent` on {name} to find the cause, "
+                "then re-run the command",
+            )
+        if host.self_upgrade is None:
+            now, machine = version_of(coordinator, name), host.facts.architecture
+            if wait or now == self.version:
+                return wait
+            coordinator.hosts.require_unpaused(name)
+            members = etcd_repair.reported(coordinator)  # the new agent may reconfigure and restart etcd
+            if name in members and (blocker := stop_blocker((*members.values(),), members[name].id)):
+                return f"etcd to tolerate stopping a member ({blocker})"
+            keys = coordinator.records.require_cluster().cluster.trusted_keys
+            new, former = (
+                packages.for_host(coordinator.packages.of(each, keys), each, name, machine)
+                for each in (self.version, now)
+            )
+            self_upgrade = SelfUpgradeSpec(
+                coordinator.publisher.spec(name).generation, self.version, new, former, self.rollback_timeout_s
+            )
+            coordinator.publisher.update_host(name, self_upgrade=self_upgrade)
+        return wait or f"{name} to be healthy on {self.version}"

@@ -1,0 +1,214 @@
+"""What a load balancer reads from Services, EndpointSlices and Nodes, and what it writes. Authors are not trusted."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import time
+from dataclasses import dataclass
+
+from kubefort.model.document import Object
+from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, POOL_ANNOTATION, SHARING_ANNOTATION, parse_address
+from kubefort.model.versions import NO_BALANCERS
+from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient, readiness
+from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, object_path
+from kubefort_coordinator.core.clients.kubernetes.watch import key_of
+
+MANAGER = "kubefort-load-balancer"
+"""The field manager of the statuses that Kubefort writes, and the source of its Events."""
+SERVICE_NAME = "kubernetes.io/service-name"
+SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.io/v1beta1/endpointslices")
+"""Kubernetes 1.20 has only the second."""
+
+_REQUESTS = (
+    ADDRESSES_ANNOTATION,
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "kube-vip.io/loadbalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+)
+_SHARING = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip")
+_CLAIMS = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/vipHost")
+"""The prefixes of annotations that give a Service to another load balancer, unless they are in the lists above."""
+_UNPROXIED = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
+_MAX_TEXT, _MAX_INGRESS = 200, 16
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """A Service that is of type LoadBalancer, or that still has a status from Kubefort.
+
+    Attributes:
+        key: namespace/name.
+        version: The resource version.
+        created: RFC 3339, so it sorts by time.
+        families: IP versions, the primary one first.
+        needs_all: Whether ipFamilyPolicy is RequireDualStack.
+        requested, requested_ip: The annotation and spec.loadBalancerIP, not validated.
+        requested_in: The name of that annotation, which can be another load balancer's.
+        sharing_key: Services with the same key may share an address.
+        ports: Each as protocol and number.
+        selector: The labels of its pods.
+        local: Whether externalTrafficPolicy is Local.
+        ingress: The addresses in the status. An entry that has only a host name is "".
+        own_status: Whether Kubefort wrote that status.
+        claimed_in: An annotation that gives it to another load balancer, or "".
+        unproxied: The label that makes kube-proxy ignore it, or "".
+        pool: The name of the requested pool, not validated.
+    """
+
+    key: str
+    uid: str = ""
+    version: str = ""
+    created: str = ""
+    balanced: bool = True
+    load_balancer_class: str = ""
+    families: tuple[int, ...] = (4,)
+    needs_all: bool = False
+    requested: str = ""
+    requested_ip: str = ""
+    requested_in: str = ADDRESSES_ANNOTATION
+    sharing_key: str = ""
+    ports: frozenset[tuple[str, int]] = frozenset()
+    selector: frozenset[tuple[str, str]] = frozenset()
+    local: bool = False
+    health_check_node_port: int = 0
+    ingress: tuple[str, ...] = ()
+    own_status: bool = False
+    claimed_in: str = ""
+    unproxied: str = ""
+    pool: str = ""
+
+    @property
+    def namespace(self) -> str:
+        return self.key.partition("/")[0]
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoints:
+    """The nodes on which a Service has endpoints.
+
+    Attributes:
+        ready: The nodes with a ready endpoint.
+        unready: The nodes with a pod that may still have connections: it fails its readiness probe, or is terminating
+            and still serves.
+    """
+
+    service: str
+    ready: frozenset[str] = frozenset()
+    unready: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """The part of a Node that decides whether it may hold addresses."""
+
+    ready: bool = False
+    cordoned: bool = False
+    excluded: bool = False
+
+
+def service_of(found: Object) -> Service | None:
+    """Summarize a Service, or return None if it does not concern a load balancer."""
+    metadata, spec = found["metadata"], found.get("spec") or {}
+    ingress = ((found.get("status") or {}).get("loadBalancer") or {}).get("ingress") or ()
+    own_status = bool(ingress) and any(map(_owns_ingress, metadata.get("managedFields") or ()))
+    if spec.get("type") != "LoadBalancer" and not own_status:
+        return None
+    annotations = metadata.get("annotations") or {}
+    # Kubernetes 1.20 has no ipFamilies.
+    families = spec.get("ipFamilies") or ("IPv6" if ":" in spec.get("clusterIP", "") else "IPv4",)
+    local = spec.get("externalTrafficPolicy") == "Local"
+    requested_in = next((name for name in _REQUESTS if annotations.get(name, "").strip()), ADDRESSES_ANNOTATION)
+    claims = (name for name in sorted(annotations) if name.startswith(_CLAIMS) and name not in _REQUESTS + _SHARING)
+    return Service(
+        key=key_of(found),
+        uid=metadata.get("uid", ""),
+        version=metadata.get("resourceVersion", ""),
+        created=metadata.get("creationTimestamp", ""),
+        balanced=spec.get("type") == "LoadBalancer",
+        load_balancer_class=spec.get("loadBalancerClass") or "",
+        families=tuple(dict.fromkeys(6 if each == "IPv6" else 4 for each in families)),
+        needs_all=spec.get("ipFamilyPolicy") == "RequireDualStack",
+        requested=annotations.get(requested_in, "").strip()[:_MAX_TEXT],
+        requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
+        requested_in=requested_in,
+        sharing_key=next(filter(None, map(annotations.get, _SHARING)), "")[:_MAX_TEXT],
+        ports=frozenset((each.get("protocol", "TCP"), each["port"]) for each in spec.get("ports") or ()),
+        selector=frozenset((spec.get("selector") or {}).items()),
+        local=local,
+        health_check_node_port=spec.get("healthCheckNodePort", 0) if local else 0,
+        ingress=tuple(_canonical(each.get("ip", "")) for each in ingress[:_MAX_INGRESS]),
+        own_status=own_status,
+        claimed_in=next(claims, ""),
+        unproxied=next((name for name in _UNPROXIED if name in (metadata.get("labels") or {})), ""),
+        pool=annotations.get(POOL_ANNOTATION, "").strip()[:_MAX_TEXT],
+    )
+
+
+def _owns_ingress(entry: Object) -> bool:
+    fields: object = entry.get("fieldsV1")
+    for name in ("f:status", "f:loadBalancer", "f:ingress"):
+        fields = fields.get(name) if isinstance(fields, dict) else None
+    return entry.get("manager") == MANAGER and fields is not None
+
+
+def _canonical(text: str) -> str:
+    with contextlib.suppress(ValueError):
+        return str(parse_address(text))
+    return ""
+
+
+def endpoints_of(found: Object) -> Endpoints:
+    """Summarize an EndpointSlice. An endpoint without a condition is ready, as the API defines."""
+    metadata, ready, unready = found["metadata"], set[str](), set[str]()
+    for each in found.get("endpoints") or ():
+        conditions = each.get("conditions") or {}
+        if node := each.get("nodeName") or (each.get("topology") or {}).get("kubernetes.io/hostname"):
+            if conditions.get("ready") is not False:
+                ready.add(node)
+            elif conditions.get("serving") or not conditions.get("terminating"):
+                unready.add(node)
+    name = (metadata.get("labels") or {}).get(SERVICE_NAME, "")
+    return Endpoints(f"{metadata['namespace']}/{name}", frozenset(ready), frozenset(unready))
+
+
+def node_of(found: Object) -> NodeState:
+    """Summarize a Node."""
+    cordoned = bool((found.get("spec") or {}).get("unschedulable"))
+    return NodeState(readiness(found)[0], cordoned, NO_BALANCERS in (found["metadata"].get("labels") or {}))
+
+
+async def write_status(api: KubernetesClient, service: Service, addresses: tuple[str, ...]) -> None:
+    """Set the addresses in a Service's status. Raises ApiError 409 if the Service has changed since it was read.
+
+    API servers before 1.30 drop ipMode.
+    """
+    namespace, _, name = service.key.partition("/")
+    path = f"{object_path('v1', KNOWN['v1', 'Service'], namespace, name)}/status?fieldManager={MANAGER}"
+    status = {"loadBalancer": {"ingress": [{"ip": each, "ipMode": "VIP"} for each in addresses] or None}}
+    await api.request("PATCH", path, {"metadata": {"resourceVersion": service.version}, "status": status}, MERGE)
+
+
+async def write_event(api: KubernetesClient, service: Service, reason: str, message: str, *, warning: bool) -> None:
+    """Create an Event on a Service. Its name depends on its content, so a restarted coordinator adds no duplicate."""
+    namespace, _, name = service.key.partition("/")
+    digest = hashlib.sha256(f"{service.uid} {reason} {message}".encode()).hexdigest()[:16]
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    subject = {"apiVersion": "v1", "kind": "Service", "namespace": namespace, "name": name, "uid": service.uid}
+    await api.create_if_missing(
+        {
+            "apiVersion": "v1",
+            "kind": "Event",
+            "metadata": {"namespace": namespace, "name": f"{name}.{digest}"},
+            "involvedObject": subject,
+            "type": "Warning" if warning else "Normal",
+            "reason": reason,
+            "message": message,
+            "source": {"component": MANAGER},
+            "firstTimestamp": now,
+            "lastTimestamp": now,
+            "count": 1,
+        }
+    )

@@ -1,0 +1,230 @@
+"""Give addresses to Services of type LoadBalancer. Without a pool, this controller does not contact the API.
+
+Deciding uses only the watched copies, and writing to the API is a separate task. So a slow or unreachable API neither
+withdraws an address nor delays the move before a drain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import traceback
+from collections.abc import Awaitable, Callable
+
+from kubefort.errors import KubefortError, describe_bug
+from kubefort.model.document import Object
+from kubefort.model.health import Problem
+from kubefort.system import log
+from kubefort.system.retry import within
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.service_addresses import client as api
+from kubefort_coordinator.features.service_addresses import holders
+from kubefort_coordinator.features.service_addresses.client import Endpoints, Service
+from kubefort_coordinator.features.service_addresses.decision import decide
+from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
+
+LOG = log.get("service-addresses")
+
+BATCH_S, BACKOFF_FACTOR = 0.1, 10
+"""After a pass, sleep BATCH_S or this multiple of its duration, so that busy tenants cannot occupy the coordinator."""
+BUSY_INTERVAL_S, IDLE_INTERVAL_S, RETRY_S = 2.0, 60.0, 5.0
+MAX_SELECTED = 100
+"""With more Local Services than this, all EndpointSlices are watched instead of listing their names in the request."""
+EVENTS_PER_PASS = 20
+EVENT_CHECK_S = 300.0
+"""The API server deletes an Event after an hour. It is created again within this time if its problem lasts."""
+
+
+def _session(coordinator: Coordinator) -> tuple[str, ...] | None:
+    """Return None if there is nothing to do. Otherwise the result changes if etcd is restored, which voids watches."""
+    record = coordinator.records.cluster()
+    if record is None or (record.cluster.service_load_balancer is None and coordinator.records.services() is None):
+        return None
+    if record.unconfirmed:  # the pool may have changed after the backup; meanwhile, the hosts keep their addresses
+        return None
+    return (record.etcd_token, record.restored)
+
+
+async def run(coordinator: Coordinator) -> None:
+    """Run the controller whenever there is a pool, or a former pool to clean up after. Runs until cancelled."""
+    while True:
+        seen = coordinator.changed.count
+        if (session := _session(coordinator)) is None:
+            await coordinator.changed.wait(seen)
+            await asyncio.sleep(BATCH_S)
+            continue
+        try:
+            await _Controller(coordinator).run(session)
+            coordinator.services = ServiceProgress()
+        except Exception as error:  # noqa: BLE001 - no Service may stop the coordinator
+            LOG.error("the controller of Service addresses failed", trace=traceback.format_exc())
+            coordinator.services.error = describe_bug(error)
+            await asyncio.sleep(RETRY_S)
+
+
+class _Controller:
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._wake, self._decided = asyncio.Event(), asyncio.Event()
+        self._services = Mirror(("/api/v1/services",), api.service_of, self._wake.set)
+        self._nodes = Mirror(("/api/v1/nodes",), api.node_of, self._wake.set)
+        self._slices: Mirror[Endpoints] | None = None
+        self._local: frozenset[str] = frozenset()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._statuses: list[tuple[Service, tuple[str, ...]]] = []
+        self._written: set[tuple[Service, tuple[str, ...]]] = set()
+        self._refused = ""
+        self._noticed: dict[Problem, float] = {}
+        self._events: list[tuple[Service, Problem]] = []
+        self._announced: dict[tuple[str, Problem], float] = {}
+
+    async def run(self, session: tuple[str, ...]) -> None:
+        coordinator = self._coordinator
+        self._start("services", lambda: self._services.run(coordinator.kubernetes))
+        self._start("nodes", lambda: self._nodes.run(coordinator.kubernetes))
+        self._start("changes", self._follow_coordinator)
+        self._start("writes", self._write)
+        try:
+            while _session(coordinator) == session:
+                for task in self._tasks.values():
+                    if task.done():
+                        task.result()
+                self._wake.clear()
+                began = time.monotonic()
+                busy = self._pass()
+                await asyncio.sleep(max(BATCH_S, BACKOFF_FACTOR * min(time.monotonic() - began, 0.5)))
+                with contextlib.suppress(TimeoutError):
+                    await within(BUSY_INTERVAL_S if busy else IDLE_INTERVAL_S, self._wake.wait())
+        finally:
+            for task in self._tasks.values():
+                task.cancel()
+            await asyncio.wait(self._tasks.values())
+
+    def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        self._tasks[name] = asyncio.ensure_future(work())
+        self._tasks[name].add_done_callback(lambda _: self._wake.set())
+
+    async def _follow_coordinator(self) -> None:
+        changed = self._coordinator.changed
+        while True:
+            await changed.wait(changed.count)
+            self._wake.set()
+
+    def _pass(self) -> bool:
+        """Decide, and hand the writes to `_write`. Return whether the passing of time can change the result."""
+        coordinator, services, nodes = self._coordinator, self._services.items, self._nodes.items
+        progress = coordinator.services
+        errors = (each.error for each in (self._services, self._nodes, self._slices) if each is not None)
+        progress.error = next(filter(None, errors), self._refused)
+        if services is None or nodes is None:
+            return True
+        began = coordinator.monotonic()
+        wanted = decide(coordinator, services, nodes, self._endpoints())
+        self._watch_endpoints(frozenset(key for key in wanted if wanted[key] and services[key].local))
+        self._statuses = [(services[key], wanted[key]) for key in wanted if services[key].ingress != wanted[key]]
+        progress.unwritten = len(self._statuses)
+        if progress.pool is None and not self._statuses:
+            coordinator.records.delete_services()
+        # What hosts report must last before it becomes an Event: a fail-over looks like a fault for a moment.
+        now = coordinator.monotonic()
+        self._noticed = {each: self._noticed.get(each, now) for each in holders.faults(coordinator)}
+        lasting = [each for each, since in self._noticed.items() if now - since >= holders.SETTLE_S]
+        self._events = [(services[each.subject], each) for each in (*progress.problems, *lasting)]
+        self._decided.set()
+        settling = any(holders.is_settling(coordinator, address) for address in progress.changed)
+        waiting = any(began < each.until for each in progress.lapses.values())
+        return settling or waiting or len(lasting) < len(self._noticed)
+
+    def _endpoints(self) -> dict[str, Endpoints]:
+        if self._slices is None or self._slices.items is None:
+            return {}
+        found = {key: Endpoints(key) for key in self._local}
+        for each in self._slices.items.values():
+            known = found[each.service]
+            found[each.service] = Endpoints(each.service, known.ready | each.ready, known.unready | each.unready)
+        return found
+
+    def _watch_endpoints(self, local: frozenset[str]) -> None:
+        """Watch the EndpointSlices of these Services, and of no others."""
+        if local == self._local:
+            return
+        self._local, self._slices = local, None
+        if task := self._tasks.pop("slices", None):
+            task.cancel()
+        if local:
+            names = sorted({key.partition("/")[2] for key in local})
+            labels = api.SERVICE_NAME + (f" in ({','.join(names)})" if len(names) <= MAX_SELECTED else "")
+
+            def summarize(found: Object) -> Endpoints | None:
+                summary = api.endpoints_of(found)
+                return summary if summary.service in local and (summary.ready or summary.unready) else None
+
+            slices = self._slices = Mirror(api.SLICE_PATHS, summarize, self._wake.set, labels)
+            self._start("slices", lambda: slices.run(self._coordinator.kubernetes))
+
+    async def _write(self) -> None:
+        while True:
+            await self._decided.wait()
+            self._decided.clear()
+            try:
+                refused = await self._write_statuses()
+                await self._write_events()
+            except KubefortError as error:
+                refused = error.message
+            if refused != self._refused:
+                self._refused = refused
+                self._wake.set()
+            if refused:
+                with contextlib.suppress(TimeoutError):
+                    await within(RETRY_S, self._decided.wait())
+                self._decided.set()
+
+    async def _write_statuses(self) -> str:
+        """Write the statuses that differ. Return why one was refused, which does not hold up the others."""
+        self._written &= {*self._statuses}
+        todo = [each for each in self._statuses if each not in self._written]
+        if not todo:
+            return ""
+        client, refused = self._coordinator.kubernetes(), ""
+        known, current = self._statuses, {*self._statuses}
+        for service, addresses in todo:
+            if known is not self._statuses:
+                known, current = self._statuses, {*self._statuses}
+            if (service, addresses) not in current:  # a later pass has decided otherwise
+                continue
+            try:
+                await api.write_status(client, service, addresses)
+            except ApiError as error:
+                if error.code not in (404, 409):  # otherwise the watch brings the newer Service
+                    refused = f"cannot write the status of Service {service.key}: {error.message}"
+                    continue
+            else:
+                message = f"assigned {' and '.join(addresses)}" if addresses else "released its addresses"
+                LOG.info(message, service=service.key)
+                if addresses:
+                    await _event(client, service, "AddressAssigned", message, warning=False)
+            self._written.add((service, addresses))
+        return refused
+
+    async def _write_events(self) -> None:
+        """Keep one Event for each problem, however long it lasts."""
+        now, current = self._coordinator.monotonic(), {(service.uid, problem) for service, problem in self._events}
+        self._announced = {
+            key: at for key, at in self._announced.items() if key in current and now < at + EVENT_CHECK_S
+        }
+        todo = [
+            (service, problem) for service, problem in self._events if (service.uid, problem) not in self._announced
+        ]
+        for service, problem in todo[:EVENTS_PER_PASS]:
+            await _event(self._coordinator.kubernetes(), service, problem.reason, problem.message, warning=True)
+            self._announced[service.uid, problem] = now
+        if len(todo) > EVENTS_PER_PASS:
+            self._wake.set()
+
+
+async def _event(client: KubernetesClient, service: Service, reason: str, message: str, *, warning: bool) -> None:
+    with contextlib.suppress(ApiError):  # the namespace is being deleted, or has a quota
+        await api.write_event(client, service, reason, message, warning=warning)

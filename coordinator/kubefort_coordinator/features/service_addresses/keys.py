@@ -1,0 +1,44 @@
+"""When the key of the Service advertisements must be rotated."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.service_addresses import by_node
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.features.service_addresses.holders import involved, reported
+from msgspec.structs import replace
+
+
+def mark_exposed(coordinator: Coordinator) -> None:
+    """Record that a host that is no longer trusted may know the key, even if the pool is turned off for now."""
+    record = coordinator.records.cluster()
+    if record is not None and record.service_keys.rotated:
+        coordinator.records.put_cluster(replace(record, service_keys=replace(record.service_keys, exposed=True)))
+
+
+def participants(coordinator: Coordinator) -> list[HostRecord]:
+    """Return the hosts that a rotation waits for. A former candidate that is down must not block it."""
+    given = by_node(coordinator.records.service_addresses())
+    return [
+        host
+        for host in involved(coordinator)
+        if coordinator.sessions.session(host.name).connections
+        or any(host.address in each.candidates for each in given[host.address])
+    ]
+
+
+def rotation_due(coordinator: Coordinator, max_age_s: float) -> bool:
+    """Return whether the key is old, exposed or half rotated, and all hosts that use it are ready for a new one."""
+    record = coordinator.records.cluster()
+    if record is None or not record.bootstrapped or record.cluster.service_load_balancer is None:
+        return False
+    keys = record.service_keys
+    if not (keys.exposed or keys.other or (keys.rotated and coordinator.clock() - keys.rotated >= max_age_s)):
+        return False
+    return not coordinator.hosts.are_changing() and all(
+        not coordinator.hosts.is_paused(host.name)
+        and not not_converged(coordinator, host.name)
+        and reported(coordinator, host.name)
+        for host in participants(coordinator)
+    )

@@ -1,0 +1,103 @@
+"""The operation that turns on, changes or turns off the pool of Service addresses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import network_of
+from kubefort.kubeadm.proxy import proxy_mode
+from kubefort.model.cluster import Cluster
+from kubefort.model.operation import ServicePoolArguments
+from kubefort.model.removed_flags import in_version
+from kubefort.model.service_addresses import POOL_ANNOTATION, parse_range, pool_of
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.address_changes import host_addresses
+from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
+from msgspec.structs import replace
+
+
+@dataclass(frozen=True)
+class UpdateServices(Phase):
+    """Wait until the controller has applied the pool to the Services."""
+
+    name: ClassVar[str] = "update-services"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return "Update the Services of type LoadBalancer"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if coordinator.records.is_unconfirmed():
+            return Done("the Services are updated when you run `kfctl coordinator confirm`")
+        pool, progress = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.services
+        done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
+        return (
+            DONE if done else Wait(f"the Services to be updated{f' ({progress.error})' if progress.error else ''}", 0.3)
+        )
+
+
+def phases(_: ServicePoolArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """In IPVS mode, kube-proxy has strictARP while there is a pool. Its DaemonSet must be rolled out for that."""
+    ipvs = proxy_mode(coordinator.records.require_cluster().cluster) == "ipvs"
+    return (*((ApplyCoreComponents(),) if ipvs else ()), UpdateServices())
+
+
+def _changed(arguments: ServicePoolArguments, coordinator: Coordinator) -> Cluster:
+    return replace(coordinator.records.require_bootstrapped_cluster().cluster, service_load_balancer=arguments.pool)
+
+
+def check(arguments: ServicePoolArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput if the pool is invalid, or gains an address that a host has."""
+    found = (each for each in validate(in_version(_changed(arguments, coordinator))) if each.severity == "error")
+    if errors := [str(each) for each in found if each.path.startswith("serviceLoadBalancer")]:
+        raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command; nothing was changed")
+    old = coordinator.records.require_cluster().cluster.service_load_balancer
+    require_no_host_address(coordinator, arguments.pool, old)
+
+
+def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    """Name the Services that lose their addresses, or whose addresses change their pool or mode."""
+    settings, found = coordinator.records.require_cluster().cluster.service_load_balancer, dict[str, list[str]]()
+    for each in coordinator.records.service_addresses():
+        old, new = pool_of(settings, each.address), pool_of(arguments.pool, each.address)
+        if new is None:
+            what = "lose their addresses and open connections"
+        elif each.bgp != (new.mode == "bgp"):
+            what = "are unreachable for some seconds and lose their open connections"
+        elif old is not None and old.name != new.name:
+            what = f"may lose their addresses if their annotation {POOL_ANNOTATION} names another pool than {new.name}"
+        else:
+            continue
+        found.setdefault(what, []).extend(f"{service} ({each.address})" for service in each.services)
+    affected = (f"these Services {what}: {format_names(names)}" for what, names in found.items())
+    return (*affected, *_on_link(arguments, coordinator))
+
+
+def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Iterator[str]:
+    ranges = arguments.pool.ranges("bgp") if arguments.pool else ()
+    facts = {host.address: host_addresses.reported(coordinator, host.name) for host in coordinator.records.hosts()}
+    networks = {network_of(address, each.networks) for address, each in facts.items() if each and ranges} - {""}
+    for text in ranges:
+        if network := network_of(str(parse_range(text).first), networks):
+            yield f"clients in {network} cannot reach {text}: no node answers ARP for the addresses of a BGP pool"
+
+
+OPERATION_TYPE = OperationType(
+    name="service-pool",
+    arguments=ServicePoolArguments,
+    title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
+    hosts=lambda arguments: (),
+    phases=phases,
+    check=check,
+    begin=lambda arguments, coordinator: coordinator.publisher.update_cluster(cluster=_changed(arguments, coordinator)),
+    warnings=warnings,
+)

@@ -1,0 +1,270 @@
+"""Shut the whole cluster down by a deadline (`kfctl shutdown`). See kubefort.model.cluster_shutdown for a host's part.
+
+The runner does not execute these phases, because a shutdown is unlike any operation: it must not wait for the journal
+or for another operation, no phase can fail it, and it must not be resumed after the boot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import abstractmethod
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import KubefortError, describe_bug
+from kubefort.model.cluster_shutdown import Countdown, Step, has_reached
+from kubefort.model.operation import OperationState
+from kubefort.model.status import ShutdownStatus
+from kubefort.model.text import printable_lines
+from kubefort.system import log
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.util.text import first_lines, format_names
+from kubefort_coordinator.features.backups import retention, snapshots
+from msgspec.structs import replace
+
+LOG = log.get("shutdown")
+
+POLL_INTERVAL_S = 0.2
+ANSWER_S = 15.0
+"""Seconds for which a host may stay silent or disconnected before the others go on without it."""
+LEADERLESS_ANSWER_S = 90.0
+"""The same without a leader. Agents find this coordinator only after they have tried the hosts that are lost."""
+
+
+@dataclass(frozen=True)
+class _TimedPhase(Phase):
+    @abstractmethod
+    def limit(self, countdown: Countdown) -> float:
+        """Return when the next phase begins even if this one has not finished, in monotonic seconds."""
+
+
+@dataclass(frozen=True)
+class Announce(_TimedPhase):
+    """Give every host the deadline first, so that each stops by itself whatever fails afterwards."""
+
+    name: ClassVar[str] = "announce-shutdown"
+
+    @property
+    def title(self) -> str:
+        return "Tell every host the deadline"
+
+    def limit(self, countdown: Countdown) -> float:
+        return _requested(countdown) + min(ANSWER_S, (countdown.limit("prepare") - _requested(countdown)) / 3)
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return _wait_for(_behind(coordinator, "prepare"))
+
+
+@dataclass(frozen=True)
+class SaveSnapshot(_TimedPhase):
+    """Save a snapshot on this host. It gets one attempt, because the applications need the time."""
+
+    name: ClassVar[str] = "save-snapshot"
+
+    @property
+    def title(self) -> str:
+        return "Save and verify an etcd snapshot"
+
+    def limit(self, countdown: Countdown) -> float:
+        return countdown.limit("prepare")
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        orders = coordinator.shutdown
+        if orders.leaderless:
+            return Done("no snapshot, because no coordinator is the leader")
+        if orders.countdown is not None and orders.countdown.step == "prepare":  # else an earlier leader was past this
+            coordinator.records.require_bootstrapped_cluster()
+            await snapshots.create(coordinator, series=retention.BEFORE_SHUTDOWN)
+        return DONE
+
+
+@dataclass(frozen=True)
+class TakeStep(_TimedPhase):
+    """Order a step, and wait until every host has finished it."""
+
+    step: Step = "applications"
+    description: str = ""
+    name: ClassVar[str] = "stop-hosts"
+
+    @property
+    def title(self) -> str:
+        return self.description
+
+    def limit(self, countdown: Countdown) -> float:
+        return countdown.limit(self.step)
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        countdown = coordinator.shutdown.countdown
+        if countdown is not None and not has_reached(countdown.step, self.step):
+            coordinator.shutdown.order(self.step)
+        behind = _behind(coordinator, self.step)
+        if self.step == "power-off":  # no later step needs them, and this coordinator is about to stop
+            behind = [name for name in behind if coordinator.sessions.session(name).connections]
+        return _wait_for(behind)
+
+
+PHASES: tuple[_TimedPhase, ...] = (
+    Announce(),
+    SaveSnapshot(),
+    TakeStep(step="applications", description="Stop the applications, with their grace periods"),
+    TakeStep(step="critical-pods", description="Stop the critical pods, such as DNS, storage and network plugins"),
+    TakeStep(step="control-plane", description="Stop the API servers, controller managers and schedulers"),
+    TakeStep(step="power-off", description="Stop etcd and power off every host"),
+)
+
+
+def plan(coordinator: Coordinator, countdown: Countdown) -> OperationState:
+    """Return a shutdown that has not begun. Each phase says by how many seconds after the request it ends."""
+    phases = tuple(
+        replace(state, title=f"{state.title} (by {phase.limit(countdown) - _requested(countdown):.0f} s)")
+        for phase, state in zip(PHASES, journal.of_phases(PHASES), strict=True)
+    )
+    hosts, sessions = [each.name for each in coordinator.records.hosts()], coordinator.sessions
+    warnings = [
+        f"operation {each.state.id} ({each.state.title}) is interrupted, and continues after power-on"
+        for each in coordinator.records.operations()
+        if each.state.status == "running"
+    ]
+    if absent := [name for name in hosts if sessions.disconnected_for(name) > _answer_timeout(coordinator)]:
+        warnings.append(f"not connected, and not stopped unless that changes: {format_names(absent)}")
+    title, now = "Shut down the cluster", coordinator.clock()
+    return OperationState("shutdown", "shutdown", title, "running", phases, now, warnings=tuple(first_lines(warnings)))
+
+
+async def watch(coordinator: Coordinator) -> AsyncIterator[OperationState]:
+    """Yield the state of the shutdown that has begun whenever it changes, until its last phase has ended."""
+    last = None
+    while last is None or last.status == "running":
+        seen, state = coordinator.changed.count, coordinator.shutdown.state
+        if state is not None and state != last:
+            yield (last := state)
+        else:
+            await coordinator.changed.wait(seen)
+
+
+async def run(coordinator: Coordinator) -> None:
+    """Carry out each shutdown that begins. Runs until cancelled, which usually is when this host powers off."""
+    orders = coordinator.shutdown
+    while True:
+        seen = coordinator.changed.count
+        if orders.countdown is None:
+            await coordinator.changed.wait(seen)
+            continue
+        await _carry_out(coordinator, orders.countdown)
+        heard = {each.name for each in coordinator.records.hosts() if _progress(coordinator, each.name)}
+        while not _is_over(coordinator, heard):  # noqa: ASYNC110 - a deadline passes without an event
+            await asyncio.sleep(POLL_INTERVAL_S)
+        orders.end()
+
+
+async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:
+    orders = coordinator.shutdown
+    orders.state = replace(plan(coordinator, countdown), requested_by=orders.requested_by)
+    with contextlib.suppress(KubefortError):
+        who, left = orders.requested_by or "an earlier leader", countdown.deadline - coordinator.monotonic()
+        coordinator.events.record(
+            "", "ClusterShutdown", f"{who} began a shutdown of the cluster; {left:.0f} s are left"
+        )
+    for index, phase in enumerate(PHASES):
+        LOG.info(phase.title)
+        _update(coordinator, index, status="running", started=coordinator.clock())
+        warnings = printable_lines(await _within_limit(coordinator, index))
+        if warnings:
+            LOG.warning("a phase of the shutdown is incomplete", phase=phase.title, reason=warnings)
+        _update(coordinator, index, status="done", ended=coordinator.clock(), waiting_for="", warnings=warnings)
+    orders.state = replace(orders.state, status="succeeded", ended=coordinator.clock(), warnings=_problems(coordinator))
+    coordinator.changed.notify()
+
+
+async def _within_limit(coordinator: Coordinator, index: int) -> str:
+    """Run a phase until it ends or its time is up, and return its warnings. The limit can move forward meanwhile."""
+    phase, orders, waiting = PHASES[index], coordinator.shutdown, "it to finish"
+
+    async def until_done() -> str:
+        nonlocal waiting
+        try:
+            while isinstance(outcome := await phase.run(coordinator), Wait):
+                _update(coordinator, index, waiting_for=(waiting := outcome.what))
+                await asyncio.sleep(POLL_INTERVAL_S)
+        except KubefortError as error:
+            return f"an error: {error.message}"
+        except Exception as error:  # the power goes all the same
+            LOG.exception("unexpected exception in a phase of the shutdown")
+            return f"an error: {describe_bug(error)}"
+        return outcome.warnings if isinstance(outcome, Done) else ""
+
+    task = asyncio.create_task(until_done())
+    try:
+        while not (await asyncio.wait({task}, timeout=POLL_INTERVAL_S))[0]:
+            if orders.countdown is None or coordinator.monotonic() >= phase.limit(orders.countdown):
+                return f"no time left to wait for {waiting}"
+        return task.result()
+    finally:
+        task.cancel()  # without waiting for it: it may hang in its cleanup too
+
+
+def _update(coordinator: Coordinator, index: int, **changes: object) -> None:
+    state = coordinator.shutdown.state
+    if state is not None and (phase := replace(state.phases[index], **changes)) != state.phases[index]:
+        coordinator.shutdown.state = replace(state, phases=(*state.phases[:index], phase, *state.phases[index + 1 :]))
+        coordinator.changed.notify()
+
+
+def _requested(countdown: Countdown) -> float:
+    return countdown.deadline - countdown.total_s
+
+
+def _answer_timeout(coordinator: Coordinator) -> float:
+    return LEADERLESS_ANSWER_S if coordinator.shutdown.leaderless else ANSWER_S
+
+
+def _progress(coordinator: Coordinator, name: str) -> ShutdownStatus | None:
+    status = coordinator.sessions.session(name).status
+    return status.shutdown if status else None
+
+
+def _behind(coordinator: Coordinator, step: Step) -> list[str]:
+    """Return the hosts that have not finished a step but still may.
+
+    A host that has heard of the shutdown counts even if it is silent now. It follows the schedule, and its
+    applications may need the others.
+    """
+    sessions, timeout, countdown = coordinator.sessions, _answer_timeout(coordinator), coordinator.shutdown.countdown
+    elapsed = coordinator.monotonic() - _requested(countdown) if countdown else 0.0
+
+    def is_behind(name: str) -> bool:
+        if (progress := _progress(coordinator, name)) is not None:
+            return not has_reached(progress.done, step)
+        return (elapsed if sessions.session(name).connections else sessions.disconnected_for(name)) < timeout
+
+    return [each.name for each in coordinator.records.hosts() if is_behind(each.name)]
+
+
+def _wait_for(names: list[str]) -> Outcome:
+    return Wait(format_names(names)) if names else DONE
+
+
+def _problems(coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the hosts that have not confirmed the last step, and what went wrong on the others."""
+    found = {name: _progress(coordinator, name) for name in sorted(each.name for each in coordinator.records.hosts())}
+    lines = []
+    if unaware := [name for name, progress in found.items() if progress is None]:
+        lines.append(f"did not answer, and may still be running: {format_names(unaware)}")
+    if silent := [name for name, progress in found.items() if progress and progress.done != "power-off"]:
+        lines.append(f"stopped answering, and will power off by the deadline: {format_names(silent)}")
+    lines += [f"{name}: {each}" for name, progress in found.items() if progress for each in progress.warnings]
+    return tuple(first_lines(lines))
+
+
+def _is_over(coordinator: Coordinator, heard: set[str]) -> bool:
+    """Return whether a host that has `heard` is back in a new boot, or any host runs as usual after the deadline."""
+    countdown = coordinator.shutdown.countdown
+    is_late = countdown is None or coordinator.monotonic() > countdown.deadline
+    sessions = (
+        coordinator.sessions.session(each.name) for each in coordinator.records.hosts() if is_late or each.name in heard
+    )
+    return any(each.connections and each.is_current and each.status and not each.status.shutdown for each in sessions)

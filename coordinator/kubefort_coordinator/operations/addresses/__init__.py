@@ -1,1 +1,0 @@
-"""Operations that change the addresses of hosts."""

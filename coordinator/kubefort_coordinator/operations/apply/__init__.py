@@ -1,1 +1,0 @@
-"""Make the cluster match a cluster.yaml."""

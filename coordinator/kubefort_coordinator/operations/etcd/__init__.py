@@ -1,1 +1,0 @@
-"""Snapshot, restore, rebuild and defragment etcd."""

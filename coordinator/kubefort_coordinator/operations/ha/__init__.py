@@ -1,1 +1,0 @@
-"""Replicate the coordinator, and resolve differences after it was restored."""

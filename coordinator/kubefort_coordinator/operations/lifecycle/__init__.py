@@ -1,1 +1,0 @@
-"""Bootstrap or adopt a cluster; join and reset hosts."""

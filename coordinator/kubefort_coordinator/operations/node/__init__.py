@@ -1,1 +1,0 @@
-"""Cordon, drain, label, taint and reboot nodes."""

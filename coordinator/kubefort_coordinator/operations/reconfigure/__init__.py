@@ -1,1 +1,0 @@
-"""Change settings, run modes and load balancers on a running cluster."""

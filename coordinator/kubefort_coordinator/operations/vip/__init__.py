@@ -1,1 +1,0 @@
-"""Move the virtual IP and rotate its authentication key."""

@@ -1,0 +1,189 @@
+"""Test relaying logs from a real agent through a real coordinator, to fast, slow and disconnecting readers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+import pytest
+from kubefort.errors import KubefortError
+from kubefort.model import document
+from kubefort.model.log import LogLine, LogQuery
+from kubefort.model.spec import NodeSpec
+from kubefort.system import files
+from kubefort.system.retry import within
+from kubefort.v1 import control_pb2, fleet_pb2
+from kubefort_agent import runmodes
+from kubefort_agent.host.loglines import Lines
+from kubefort_coordinator.core.checks.host_health import not_converged
+
+from tests.support.coordinator.records import CLUSTER
+from tests.support.coordinator.world import LONG, World
+
+
+@contextlib.asynccontextmanager
+async def log(world: World, component: str, host: str = "cp-1", **query: Any) -> AsyncIterator[AsyncIterator[Lines]]:
+    async with world.control() as stub:
+        asked = document.encode(LogQuery(component, **query))
+        call = stub.ReadLog(control_pb2.ReadLogRequest(host=host, query=asked), timeout=LONG)
+        yield (document.decode(answer.lines, Lines, "lines") async for answer in call)
+        call.cancel()
+
+
+def pod_log(root: Path, component: str, start: int = 0) -> Path:
+    return root / f"var/log/pods/kube-system_{component}-cp-1_0123/{component}/{start}.log"
+
+
+def cri(second: int, text: str) -> str:
+    return f"2026-01-31T12:00:{second:02}.000000001Z stderr F {text}\n"
+
+
+async def test_logs_are_read_from_disk_and_followed_across_restarts(world: World, agent: Path) -> None:
+    file = pod_log(agent, "etcd")
+    files.write(file, cri(1, "one") + cri(2, "two"))
+    async with log(world, "etcd", tail=1, follow=True) as chunks:
+        assert [line.text for line in await anext(chunks)] == ["two"]
+        with file.open("a") as more:
+            more.write(cri(3, "three"))
+        assert [line.text for line in await anext(chunks)] == ["three"]
+        files.write(pod_log(agent, "etcd", 1), cri(4, "restarted"))
+        assert [line.text for line in await anext(chunks)] == ["restarted"]
+    async with log(world, "etcd") as chunks:
+        assert [line.text async for chunk in chunks for line in chunk] == ["one", "two", "three", "restarted"]
+    async with log(world, "etcd", previous=True) as chunks:
+        assert [line.text async for chunk in chunks for line in chunk] == ["one", "two", "three"]
+
+
+class Endless:
+    """A component with an endless log. `sent` counts the chunks that were requested."""
+
+    def __init__(self) -> None:
+        self.sent = 0
+        self.closed = asyncio.Event()
+
+    async def log(self, spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
+        try:
+            while True:
+                self.sent += 1
+                yield (LogLine(float(self.sent), "x" * 65_000),)
+        finally:
+            self.closed.set()
+
+
+async def test_stalled_reader_blocks_only_its_own_log(
+    world: World, agent: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endless, coordinator = Endless(), world.coordinator
+    monkeypatch.setattr(runmodes, "log", endless.log)
+    async with log(world, "etcd", follow=True) as chunks:
+        assert len((await anext(chunks))[0].text) == 65_000
+        before = -1
+        while endless.sent != before:  # with no reader, the buffers eventually fill up
+            before = endless.sent
+            assert before < 4000  # gRPC's windows grow with a busy machine's delays; 408 were seen
+            for number in range(5):
+                coordinator.publisher.update_host("cp-1", labels={"round": f"{before}-{number}"})
+                await world.until(lambda: not_converged(coordinator, "cp-1") == "")
+        assert not endless.closed.is_set()
+        for _ in range(before + 100):
+            await anext(chunks)
+        assert endless.sent > before + 100
+    await within(LONG, endless.closed.wait())
+    assert coordinator.logs._relays == {}
+
+
+async def test_reader_disconnect_closes_an_idle_log(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    begun, closed = asyncio.Event(), asyncio.Event()
+
+    async def silent(spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
+        begun.set()
+        try:
+            await asyncio.sleep(3600)
+            yield ()
+        finally:
+            closed.set()
+
+    monkeypatch.setattr(runmodes, "log", silent)
+    async with log(world, "kubelet", follow=True) as chunks:
+        reading = asyncio.ensure_future(anext(chunks))
+        await within(LONG, begun.wait())
+    await asyncio.wait({reading})
+    await within(LONG, closed.wait())
+
+
+async def test_agent_error_is_passed_to_the_reader(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def broken(spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
+        yield (LogLine(1.0, "a line"),)
+        raise KubefortError("Docker refused", "check Docker")
+
+    monkeypatch.setattr(runmodes, "log", broken)
+    async with log(world, "etcd") as chunks:
+        assert await anext(chunks) == (LogLine(1.0, "a line"),)
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await anext(chunks)
+    message, hint = str(caught.value.details()).split("\n")
+    assert message.endswith('"Docker refused; check Docker"')
+    assert "Docker" not in hint, "a host does not choose the command to run"
+
+
+async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
+    world.coordinator.records.put_cluster(CLUSTER)
+    host = world.host("cp-1")
+    await host.enrol(await world.token("control-plane"))
+    host.start()
+    await world.until(lambda: not_converged(world.coordinator, "cp-1") == "")
+    line = document.encode((LogLine(1.0, "a line"),))
+
+    async def half() -> None:
+        await world.until(lambda: bool(world.coordinator.logs._relays))
+        (id,) = world.coordinator.logs._relays
+        async with host.stub() as stub:
+            call = stub.SendLog()
+            await call.write(fleet_pb2.SendLogRequest(id=id))
+            await call.write(fleet_pb2.SendLogRequest(lines=line))
+            await asked.wait()
+
+    asked = asyncio.Event()
+    leaving = asyncio.create_task(half())
+    async with log(world, "etcd") as chunks:
+        assert await anext(chunks) == (LogLine(1.0, "a line"),)
+        asked.set()
+        with pytest.raises(grpc.aio.AioRpcError, match="cp-1 disconnected"):
+            await anext(chunks)
+    await leaving
+
+
+@pytest.mark.parametrize(
+    ("component", "host", "words"),
+    [
+        ("etcd", "cp-9", "there is no host cp-9"),
+        ("coredns", "cp-1", "cp-1 does not run coredns"),
+        ("kubelet", "cp-1", "cp-1 is not connected"),
+    ],
+)
+async def test_invalid_log_request_is_refused_immediately(world: World, component: str, host: str, words: str) -> None:
+    world.coordinator.records.put_cluster(CLUSTER)
+    await world.host("cp-1").enrol(await world.token("control-plane"))
+    async with log(world, component, host) as chunks:
+        with pytest.raises(grpc.aio.AioRpcError, match=words):
+            await anext(chunks)
+
+
+async def test_host_cannot_answer_log_request_for_another_host(world: World) -> None:
+    coordinator = world.coordinator
+    coordinator.records.put_cluster(CLUSTER)
+    for name, role in (("cp-1", "control-plane"), ("w-1", "worker")):
+        await world.host(name).enrol(await world.token(role))
+    reading = asyncio.ensure_future(anext(coordinator.logs.read("cp-1", LogQuery("etcd"))))
+    await world.until(lambda: bool(coordinator.logs._relays))
+    async with world.hosts[1].stub() as stub:
+        call = stub.SendLog(iter([fleet_pb2.SendLogRequest(id=next(iter(coordinator.logs._relays)))]))
+        with pytest.raises(grpc.aio.AioRpcError, match="no longer pending"):
+            await call
+    reading.cancel()
+    await asyncio.wait({reading})

@@ -1,0 +1,107 @@
+"""Test the real agent against the real coordinator, with the host's files in a temporary directory."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+from pathlib import Path
+
+from kubefort.model import document
+from kubefort.pki import identity
+from kubefort.system import files
+from kubefort.system.retry import within
+from kubefort_agent.service.agent import Agent
+from kubefort_agent.service.identity import RENEW_BELOW, lifetime_remaining
+from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.operations.reset import DeleteHost
+
+from tests.support.coordinator.agent import NOTHING, no_checks
+from tests.support.coordinator.records import CLUSTER
+from tests.support.coordinator.world import LONG, World
+
+
+async def joined(world: World, root: Path) -> Agent:
+    """Return an agent that is enrolled as w-1 but not yet running."""
+    world.coordinator.records.put_cluster(CLUSTER)
+    host = world.host("w-1")
+    await host.enrol(await world.token("worker"))
+    assert host.identity is not None
+    host.identity.save(root / "var/lib/kubefort/identity")
+    files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
+    return Agent(NOTHING, no_checks, root)
+
+
+def replace_certificate(world: World, place: Path, lifetime: datetime.timedelta) -> None:
+    """Write a new certificate for w-1's key, valid from five minutes ago until `lifetime` from now."""
+    who = world.hosts[0].identity
+    assert who is not None
+    request = identity.new_csr(who.key, "")
+    files.write(place, world.coordinator.pki.fleet_ca.sign(request, "w-1", (identity.AGENTS,), lifetime=lifetime))
+
+
+async def test_agent_of_reset_host_deletes_its_credentials_and_exits(world: World, tmp_path: Path) -> None:
+    root = tmp_path / "root"
+    files.write(root / "usr/share/kubefort/agent.yaml", "# as installed\n")
+    agent, coordinator = await joined(world, root), world.coordinator
+    running = asyncio.create_task(agent.run())
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    assert (root / "var/lib/kubefort/spec.json").exists()
+    coordinator.publisher.update_host("w-1", stage="absent")
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    assert not running.done()
+    await DeleteHost("w-1").run(coordinator)
+    await asyncio.wait_for(running, LONG)
+    remaining = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
+    assert remaining == ["etc/kubefort/agent.yaml", "usr/share/kubefort/agent.yaml"]
+    assert (root / "etc/kubefort/agent.yaml").read_text() == "# as installed\n"
+
+
+async def test_agent_renews_its_certificate_before_expiry(world: World, tmp_path: Path) -> None:
+    agent, coordinator = await joined(world, tmp_path), world.coordinator
+    certificate = tmp_path / "var/lib/kubefort/identity/tls.crt"
+    replace_certificate(world, certificate, datetime.timedelta(minutes=2))  # two of seven minutes remaining
+    assert 0 < lifetime_remaining(certificate) < RENEW_BELOW
+    running = asyncio.create_task(agent.run())
+    await world.until(lambda: lifetime_remaining(certificate) > 0.99)
+    await world.until(lambda: not_converged(coordinator, "w-1") == "" and coordinator.sessions.connected_count == 1)
+    assert coordinator.records.require_host("w-1").certificate_not_after > coordinator.clock() + 300 * 86400
+    agent._stop.set()
+    await asyncio.wait_for(running, LONG)
+
+
+async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_one(world: World, tmp_path: Path) -> None:
+    agent, coordinator = await joined(world, tmp_path), world.coordinator
+    host, place = world.hosts[0], tmp_path / "var/lib/kubefort/identity"
+    assert host.identity is not None
+    replace_certificate(world, place / "tls.crt", datetime.timedelta(minutes=-1))
+    files.write(tmp_path / "var/lib/kubefort/spec.json", document.encode(coordinator.publisher.spec("w-1")))
+    agent = Agent(NOTHING, no_checks, tmp_path)
+    running = asyncio.create_task(agent.run())
+    assert "expired" in agent._status_line()
+    assert "`kfctl node readmit " in agent._status_line()
+    await host.enrol(await world.token("worker", host=host.name))
+    host.identity.save(place)
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    assert "expired" not in agent._status_line()
+    agent._stop.set()
+    await asyncio.wait_for(running, LONG)
+
+
+async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: World, tmp_path: Path) -> None:
+    agent, coordinator = await joined(world, tmp_path), world.coordinator
+    running = asyncio.create_task(agent.run())
+    await world.until(lambda: not_converged(coordinator, "w-1") == "")
+    decide, was_refused = agent._link._refused, asyncio.Event()
+
+    def refused() -> None:
+        decide()
+        was_refused.set()
+
+    agent._link._refused = refused
+    coordinator.records.delete_host("w-1")
+    await within(LONG, was_refused.wait())
+    assert not agent._stop.is_set()
+    agent._stop.set()
+    await asyncio.wait_for(running, LONG)
+    assert (tmp_path / "var/lib/kubefort/identity/tls.crt").exists()
+    assert (tmp_path / "var/lib/kubefort/spec.json").exists()

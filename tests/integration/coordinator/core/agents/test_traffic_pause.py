@@ -1,0 +1,39 @@
+"""Test pausing etcd traffic during a leader transfer, with a real agent and coordinator but no packet filter."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+from kubefort.system.retry import within
+from kubefort_agent.host import hold
+from kubefort_coordinator.core.agents import traffic_pause
+
+from tests.support.coordinator.world import LONG, World
+
+
+@pytest.mark.usefixtures("agent")
+async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done: asyncio.Queue[str] = asyncio.Queue()
+
+    @contextlib.asynccontextmanager
+    async def held(port: int) -> AsyncIterator[None]:
+        done.put_nowait(f"hold {port}")
+        yield
+        done.put_nowait("let go")
+
+    monkeypatch.setattr(hold, "held", held)
+    monkeypatch.setattr(traffic_pause, "RESPONSE_TIMEOUT_S", LONG)
+    async with world.coordinator.holds.pause(["cp-1"]):
+        done.put_nowait("hand over")
+    assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
+
+
+async def test_pause_proceeds_without_unresponsive_host(world: World) -> None:
+    async with world.coordinator.holds.pause(["cp-1"]):
+        assert len(world.coordinator.holds.pending("cp-1")) == 1
+    assert world.coordinator.holds.pending("cp-1") == []

@@ -1,0 +1,147 @@
+"""Test how hosts continue with a coordinator that was restored from a backup."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import grpc
+import pytest
+from kubefort.diagnosis.cluster import findings
+from kubefort.model import document
+from kubefort.model.etcd_operation import SnapshotArguments
+from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
+from kubefort.model.spec import NodeSpec
+from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.core.api.control import Control
+from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.core.daemon import scheduler
+from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.util import encryption
+from kubefort_coordinator.features.backups.backup import take_over
+from kubefort_coordinator.features.backups.backup import write as write_backup
+from kubefort_coordinator.main import restore_backup
+
+from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
+from tests.support.coordinator.running import Running, events
+
+
+async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: Running) -> None:
+    world, key = running.world, encryption.new_key()
+    await running.bootstrap()
+    for host in world.hosts:
+        host.remembers = True
+    file, state = world.directory / "file", world.directory / "state"
+    await asyncio.to_thread(write_backup, state, file, encryption.public_key(key))
+    assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("later"))).id)).error == ""
+    world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
+    await world.until(lambda: world.hosts[3].specs[-1].ignored_checks == ("Mem",))
+    restarts = {"etcd": "2026-01-31T12:00:00Z"}
+    world.coordinator.publisher.update_host("cp-1", restarts=restarts)
+    await world.until(lambda: world.hosts[0].specs[-1].restarts == restarts)
+    copies = world.hosts[0].specs[-1].snapshots
+    await world.stop()
+    state.rename(world.directory / "lost")
+
+    await asyncio.to_thread(restore_backup, state, file, key, "127.0.0.1")
+    (world.directory / "lost/bundles").rename(state / "bundles")
+    await world.start()
+    planes = world.hosts[:3]
+    await world.until(lambda: all(host.specs[-1].term > 0 for host in planes))
+    await world.until(lambda: not any(not_converged(world.coordinator, host.name) for host in planes))
+    assert [host.specs[-1].snapshots for host in planes] == [copies] * 3
+    assert planes[0].specs[-1].restarts == restarts, "otherwise all etcd members would restart at once"
+
+    await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
+    assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
+    assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator confirm"):
+        await running.start("force-sync", ForceSyncArguments("w-1"))
+    await confirm(running)
+    (warning,) = (await running.start("force-sync", ForceSyncArguments("w-1"), dry_run=True)).warnings
+    assert "ignored_checks" in warning
+    assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
+    assert len(world.hosts[3].specs[-1].ignored_checks) == 0
+
+
+async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_confirmed(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = running.world
+    await running.bootstrap()
+    await world.token("worker")
+    world.coordinator.records.put_operator(OperatorRecord("mallory", ("key",), "admin"))
+    await back_up(running)
+    world.coordinator.records.delete_operator("mallory")
+    await lose_and_restore(running)
+    coordinator, asked, passes = world.coordinator, list[bool](), list[None]()
+
+    async def due(_: object) -> None:
+        asked.append(coordinator.records.is_unconfirmed())
+
+    def reasons() -> list[str]:
+        return [each.reason for each in findings(Control(coordinator, world.server.runner).overview())]
+
+    monkeypatch.setattr(scheduler, "JOBS", (("etcd-snapshot", due),))
+    monkeypatch.setattr(coordinator.audit, "flush", lambda: passes.append(None))
+    loop = asyncio.create_task(scheduler.run(coordinator, world.server.runner, 0.01))
+    await world.until(lambda: len(passes) > 2)
+    assert (coordinator.records.tokens(), "RestoreNotConfirmed" in reasons()) == ([], True)
+    listed = " ".join((await running.start("confirm-restore", ConfirmRestoreArguments(), dry_run=True)).warnings)
+    assert all(name in listed for name in ("mallory (admin)", "cp-1", "w-1"))
+
+    assert (await confirm(running)).error == ""
+    await world.until(lambda: bool(asked))
+    loop.cancel()
+    assert (any(asked), "RestoreNotConfirmed" in reasons()) == (False, False)
+    assert (await running.start("confirm-restore", ConfirmRestoreArguments())).id == "", "nothing is left to change"
+
+
+async def test_offline_host_receives_changes_made_after_restore(running: Running) -> None:
+    world = running.world
+    await running.bootstrap()
+    offline = world.host_named("w-1")
+    offline.remembers = True
+    await offline.stop()
+    await world.stop()
+    await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
+    await world.start()
+    world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
+    offline.start()
+    await world.until(lambda: offline.specs[-1].ignored_checks == ("Mem",))
+
+
+def hello_with_undecodable_spec(term: int, generation: int) -> fleet_pb2.ConnectRequest:
+    spec = b'{"fieldOfANewerVersion": true}'
+    hello = fleet_pb2.Hello(protocol=1, time=time.time(), term=term, generation=generation, spec=spec)
+    return fleet_pb2.ConnectRequest(hello=hello)
+
+
+async def test_superseded_coordinator_is_fenced_even_if_it_cannot_decode_the_spec(running: Running) -> None:
+    await running.bootstrap()
+    host = running.world.host_named("w-1")
+    await host.stop()
+    async with host.stub() as stub:
+        call = stub.Connect()
+        await call.write(hello_with_undecodable_spec(term=1, generation=1))
+        with pytest.raises(grpc.aio.AioRpcError):
+            await call.read()
+    assert "CoordinatorReplaced" in [event.reason for event in await events(running)]
+
+
+async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_newer_one(running: Running) -> None:
+    world = running.world
+    await running.bootstrap()
+    host = world.host_named("w-1")
+    await host.stop()
+    await world.stop()
+    await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
+    await world.start()
+    async with host.stub() as stub:
+        call = stub.Connect()
+        await call.write(hello_with_undecodable_spec(term=0, generation=500))
+        await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["spec"])
+        await running.start("force-sync", ForceSyncArguments("w-1"))
+        assert (await call.read()).routes
+        first = document.decode((await call.read()).spec, NodeSpec, "spec")
+    assert first.generation == 501

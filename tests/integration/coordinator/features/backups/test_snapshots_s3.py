@@ -1,0 +1,130 @@
+"""Uploading etcd snapshots to an S3 server on loopback (moto), and downloading them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+from kubefort.model.cluster import S3, EtcdSnapshots
+from kubefort.model.etcd_operation import FetchSnapshotArguments, SnapshotArguments
+from kubefort.model.operation import ConfigureArguments, OperationState
+from kubefort_coordinator.features.backups import snapshots, snapshots_s3
+
+from tests.support.coordinator.running import Running
+from tests.support.servers import s3
+
+
+@pytest.fixture(scope="module")
+def store() -> Iterator[S3]:
+    with s3.serving() as settings:
+        yield settings
+
+
+async def do(running: Running, kind: str, arguments: object) -> OperationState:
+    return await running.end((await running.start(kind, arguments)).id)
+
+
+async def use(running: Running, store: S3, keys: str = s3.CREDENTIALS) -> None:
+    (running.world.coordinator.directory / "s3-credentials").write_text(keys)
+    change = ConfigureArguments(fields={"etcd_snapshots": EtcdSnapshots(retention=2, s3=store)})
+    assert (await do(running, "configure", change)).status == "succeeded"
+
+
+async def save(running: Running, name: str) -> str:
+    """Save a snapshot and return the operation's warnings."""
+    state = await do(running, "etcd-snapshot", SnapshotArguments(name))
+    assert state.status == "succeeded"
+    return state.phases[-1].warnings
+
+
+async def test_latest_snapshots_are_kept_and_can_be_fetched_without_a_record(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator = running.world.coordinator
+    assert [await save(running, "") for _ in range(3)] == [""] * 3
+    older, newest = coordinator.records.snapshots()
+    for record in coordinator.records.snapshots():
+        snapshots.path(coordinator, record).unlink()
+        coordinator.records.delete_snapshot(record.name)
+    await snapshots_s3.upload(coordinator)
+    listed = await running.start("etcd-snapshot-fetch", FetchSnapshotArguments(), dry_run=True)
+    assert listed.warnings[0].endswith(f"has {older.name}, {newest.name}")
+    assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments())).status == "succeeded"
+    (back,) = coordinator.records.snapshots()
+    assert (back.name, back.data_sha256, back.uploaded) == (newest.name, newest.data_sha256, True)
+    assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("a"))).status == "failed"
+
+
+async def test_failed_upload_only_warns_and_is_retried(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, S3("backups", "http://127.0.0.1:1"))
+    assert "Connection refused" in await save(running, "a")
+    await use(running, S3("nothing", store.endpoint))
+    assert "NoSuchBucket" in await save(running, "b")
+    await use(running, store, keys="very-secret")
+    warnings = await save(running, "c")
+    assert ("has no keys" in warnings, "very-secret" in warnings) == (True, False)
+    await use(running, store)
+    assert await save(running, "d") == ""
+    assert [*await snapshots_s3.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
+
+
+async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator = running.world.coordinator
+    await save(running, "before-migration")
+    coordinator.records.delete_snapshot("before-migration")  # as after a restore from an older backup
+    for name in ("a", "b", "", "", ""):
+        await save(running, name)
+    stored = await snapshots_s3.stored(coordinator)
+    assert ({"before-migration", "a", "b"} <= {*stored}, len(stored)) == (True, 5)
+
+
+async def test_an_object_in_the_store_is_not_overwritten(running: Running, store: S3, tmp_path: Path) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator, earlier = running.world.coordinator, tmp_path / "a.tar"
+    earlier.write_bytes(b"an earlier snapshot")
+    await snapshots_s3.bucket(coordinator).put(earlier)
+    warning = await save(running, "a")
+    assert (await snapshots_s3.stored(coordinator))["a"].size == earlier.stat().st_size
+    assert (bool(warning), coordinator.records.require_snapshot("a").uploaded) == (True, False)
+
+
+async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    await save(running, "a")
+    records = running.world.coordinator.records
+    records.put_snapshot(msgspec.structs.replace(records.require_snapshot("a"), uploaded=False))
+    await snapshots_s3.upload(running.world.coordinator)
+    assert records.require_snapshot("a").uploaded
+
+
+async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S3) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator = running.world.coordinator
+    for name in "ab":
+        await save(running, name)
+    assert (await do(running, "etcd-snapshot-delete", {"name": "a"})).status == "succeeded"
+    (left,) = coordinator.records.snapshots()
+    assert [*await snapshots_s3.stored(coordinator)] == ["b"]
+    assert [*snapshots.directory(coordinator).glob("*.tar")] == [snapshots.path(coordinator, left)]
+    assert {coordinator.publisher.spec(host.name).snapshots for host in coordinator.hosts.control_planes()} == {
+        (left.artifact,)
+    }
+
+
+async def test_foreign_object_in_the_store_is_rejected(running: Running, store: S3, tmp_path: Path) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    await save(running, "a")
+    forged = tmp_path / "forged.tar"
+    forged.write_bytes(b"etcd" * 256)
+    await snapshots_s3.bucket(running.world.coordinator).put(forged)
+    state = await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("forged"))
+    assert (state.status, "decrypted" in state.error) == ("failed", True)

@@ -1,0 +1,224 @@
+"""Automatic repair of three real etcd members: rebuilding a member that lost its data, and freeing space."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.cluster import Cluster
+from kubefort.model.crash_signatures import termination_log
+from kubefort.model.spec import EtcdMembership, NodeSpec
+from kubefort.model.status import Condition, Facts, NodeStatus
+from kubefort.pki import identity
+from kubefort.system.paths import ETCD_DATA
+from kubefort_agent.host import Host
+from kubefort_agent.resources import EtcdOrigin
+from kubefort_coordinator.core.checks.etcd_members import peer_url
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.daemon import scheduler
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
+
+from tests.support.coordinator.fakes import FakeKubernetes
+from tests.support.servers.binaries import etcd
+from tests.support.servers.processes import Process, eventually
+
+NAMES = ("cp1", "cp2", "cp3")
+VALUE = b"x" * 1000
+QUOTA = 16 << 20
+
+
+class Agent:
+    """A fake agent that only runs the etcd member, and restarts it whenever it exits."""
+
+    def __init__(self, coordinator: Coordinator, name: str, directory: Path) -> None:
+        self.coordinator, self.name, self.directory = coordinator, name, directory
+        self.host = Host(root=directory / name)
+        for path in ("proc", "var/lib/etcd"):
+            self.host.path(path).mkdir(parents=True)
+        self.data, self.log = self.host.path(ETCD_DATA), directory / f"{name}.log"
+        self.process: Process | None = None
+
+    async def obey(self) -> None:
+        while True:
+            spec = self.coordinator.publisher.spec(self.name)
+            if spec.etcd is None:
+                self.kill()
+            elif self.process is None or not self.process.running:
+                origin = EtcdOrigin(spec.etcd.token, self.name, "")
+                if spec.etcd.token and await origin.diff(self.host):
+                    await origin.apply(self.host)
+                self.process = self.start(spec, spec.etcd)
+            conditions = (await self.condition(),) if spec.etcd is not None else ()
+            facts = self.coordinator.records.require_host(self.name).facts
+            self.coordinator.sessions.status(self.name, NodeStatus(spec.generation, True, facts, conditions))
+            await self.coordinator.changed.wait(self.coordinator.changed.count, 0.3)
+
+    def start(self, spec: NodeSpec, membership: EtcdMembership) -> Process:
+        client, peer = (f"https://{spec.node.address}:{port}" for port in (2379, 2380))
+        members = ",".join(f"{name}={url}" for name, url in membership.initial_cluster)
+        argv = [str(etcd()), f"--name={self.name}", f"--data-dir={self.data}", "--election-timeout=3000"]
+        argv += [f"--quota-backend-bytes={QUOTA}"]
+        argv += [f"--initial-cluster={members}", f"--initial-cluster-state={membership.initial_cluster_state}"]
+        argv += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+        argv += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+        for prefix in ("", "peer-"):
+            argv += [f"--{prefix}trusted-ca-file={self.directory}/ca.crt", f"--{prefix}client-cert-auth"]
+            argv += [f"--{prefix}cert-file={self.directory}/tls.crt", f"--{prefix}key-file={self.directory}/tls.key"]
+        return Process(self.log, *argv)
+
+    async def condition(self) -> Condition:
+        host = self.coordinator.records.require_host(self.name)
+        async with self.coordinator.etcd(host) as client:
+            with contextlib.suppress(KubefortError):
+                status = await client.status(client.endpoints[0])
+                return Condition("etcd", status.leader != 0 and not status.errors)
+        return Condition("etcd", False, log=termination_log("etcd", self.log.read_text(errors="replace").splitlines()))
+
+    def kill(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+
+
+class Hosts:
+    """Three control-plane hosts on loopback, and their coordinator."""
+
+    def __init__(self, directory: Path) -> None:
+        self.coordinator = Coordinator(directory / "coordinator")
+        records, pki = self.coordinator.records, self.coordinator.pki
+        records.put_settings(Settings("127.0.0.1"))
+        pki.ensure_fleet_ca()
+        pki.ensure_cluster_keys("ECDSA-P256")
+        records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
+        network = f"127.{1 + os.getpid() % 250}.{os.getpid() // 250 % 250}"
+        addresses = tuple(f"{network}.{number}" for number in (1, 2, 3))
+        hosts = [
+            HostRecord(name, "control-plane", address, Facts(name, name, address), index, "node", joined=True)
+            for index, (name, address) in enumerate(zip(NAMES, addresses, strict=True))
+        ]
+        membership = EtcdMembership(tuple((host.name, peer_url(host)) for host in hosts), "new")
+        for host in hosts:
+            records.put_host(host)
+            self.coordinator.publisher.update_host(host.name, etcd=membership)
+            self.coordinator.sessions.connected(host.name)
+        key = identity.new_key()
+        signed = pki.cluster_ca("etcd").sign(
+            identity.new_csr(key, "member"),
+            "member",
+            (),
+            ("server", "client"),
+            (),
+            (*addresses, "127.0.0.1"),
+        )
+        for name, content in {"ca.crt": pki.cluster_ca("etcd").certificate, "tls.crt": signed, "tls.key": key}.items():
+            (directory / name).write_text(content)
+        api = FakeKubernetes()
+        api.coordinators.append(self.coordinator)
+        self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
+        self.agents = {name: Agent(self.coordinator, name, directory) for name in NAMES}
+        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
+        work = (self.runner.run(), scheduler.run(self.coordinator, self.runner, 0.3))
+        self.tasks = [asyncio.create_task(each) for each in (*work, *(a.obey() for a in self.agents.values()))]
+
+    async def close(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.wait(self.tasks)
+        for agent in self.agents.values():
+            agent.kill()
+        self.coordinator.close()
+
+    async def healthy(self) -> None:
+        assert [view.healthy for view in etcd_repair.reported(self.coordinator).values()] == [True] * 3
+
+    async def lose(self, *names: str) -> None:
+        """Truncate the members' databases after the first page."""
+        survivor = next(name for name in NAMES if name not in names)
+        async with self.coordinator.etcd() as client:
+            members = {member.name: member.id for member in await client.members()}
+            for endpoint in client.endpoints:
+                await eventually(partial(client.move_leader, endpoint, members[survivor]), but=KubefortError)
+        for name in names:
+            self.agents[name].kill()
+            os.truncate(self.agents[name].data / "member/snap/db", 4096)
+
+
+@pytest.fixture
+async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Hosts]:
+    monkeypatch.setattr(etcd_repair, "CONFIRM_S", 1.0)
+    made = Hosts(tmp_path)
+    try:
+        await eventually(made.healthy)
+        yield made
+    finally:
+        await made.close()
+
+
+@pytest.mark.timeout(400)
+async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts: Hosts) -> None:
+    coordinator = hosts.coordinator
+    async with coordinator.etcd() as client:
+        await eventually(lambda: client.put("kept", VALUE), but=Unavailable)
+        before = {member.name: member.id for member in await client.members()}
+    await hosts.lose("cp2")
+
+    async def rebuilt() -> None:
+        assert [state.status for state in hosts.runner.states()] == ["succeeded"], hosts.runner.states()
+
+    await eventually(rebuilt, seconds=120)
+    await eventually(hosts.healthy)
+    async with coordinator.etcd(coordinator.records.require_host("cp2")) as client:
+        after = await client.members()
+        assert await client.get("kept") == VALUE
+    assert [(member.name, member.is_learner) for member in after] == [(name, False) for name in NAMES]
+    assert {member.name for member in after if member.id != before[member.name]} == {"cp2"}
+    (old,) = hosts.agents["cp2"].data.glob("member.before-*")
+    assert (old / "snap/db").stat().st_size == 4096
+
+    await hosts.lose("cp1", "cp3")
+
+    async def both_lost() -> None:
+        assert etcd_repair.damage(coordinator, "cp1")
+        assert etcd_repair.damage(coordinator, "cp3")
+        assert (
+            min(coordinator.timers.elapsed("etcd-data-lost", name) for name in ("cp1", "cp3")) > etcd_repair.CONFIRM_S
+        )
+
+    await eventually(both_lost)
+    assert etcd_repair.member_to_rebuild(coordinator) is None
+    assert len(hosts.runner.states()) == 1
+    assert all((hosts.agents[name].data / "member/snap/db").exists() for name in NAMES)
+    assert not [*hosts.agents["cp1"].data.glob("member.before-*")]
+
+
+@pytest.mark.timeout(400)
+async def test_full_database_is_defragmented_and_accepts_writes_again(hosts: Hosts) -> None:
+    async with hosts.coordinator.etcd() as client:
+
+        async def fill() -> None:
+            for _ in range(60):
+                await client.put("/registry/events/a", VALUE * 500)
+
+        with pytest.raises(KubefortError, match="database space exceeded"):
+            await eventually(fill, but=Unavailable)
+        full = [await client.status(url) for url in client.endpoints]
+
+        async def freed() -> None:
+            assert [state.status for state in hosts.runner.states()] == ["succeeded"], hosts.runner.states()
+
+        await eventually(freed, seconds=120)
+        assert await client.full_members() == ()
+        await client.put("/registry/events/b", VALUE)
+        for before in full:
+            assert (await client.status(before.endpoint)).db_size < before.db_size / 4
+    events = {event.reason: event.message for _, event in hosts.coordinator.records.events()}
+    assert "1 events, 0 pods" in events["EtcdNoSpace"]
+    assert "EtcdSpaceFreed" in events

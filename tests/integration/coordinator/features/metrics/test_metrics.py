@@ -1,0 +1,246 @@
+"""The metrics port, with real TLS, kfctl and Prometheus."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import ssl
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+from kfctl.actions import metrics
+from kfctl.actions.operation import perform
+from kfctl.api import credentials
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model import document
+from kubefort.model.operation import RotateFleetCAArguments
+from kubefort.model.status import Event
+from kubefort.pki import identity
+from kubefort.pki.ca import CertificateAuthority
+from kubefort.pki.identity import Identity
+from kubefort.system import paths, tls
+from kubefort.system.retry import within
+from kubefort.v1 import control_pb2, fleet_pb2
+from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.metrics import endpoint
+from kubefort_coordinator.features.metrics.endpoint import Endpoint
+from kubefort_coordinator.features.replication.leadership import LeaderElection
+from kubefort_coordinator.features.replication.replica import move
+
+from tests.support.coordinator.operators import add_operator, status_of
+from tests.support.coordinator.records import CLUSTER, node
+from tests.support.coordinator.world import LONG, World
+from tests.support.servers import prometheus
+from tests.support.servers.processes import eventually, free_ports, run_process
+
+
+@dataclass
+class Served:
+    world: World
+    election: LeaderElection
+    endpoint: Endpoint
+
+    def context(self, who: Identity | None) -> ssl.SSLContext:
+        context = tls.client_context(self.world.operator.ca)
+        if who is not None:
+            with tempfile.NamedTemporaryFile("w") as file:
+                file.write(who.certificate + who.key)
+                file.flush()
+                context.load_cert_chain(file.name)
+        return context
+
+    async def get(self, who: Identity | None, path: str = "/metrics", method: str = "GET", **headers: str) -> Any:
+        async with httpx.AsyncClient(verify=self.context(who), trust_env=False, timeout=LONG) as client:
+            return await client.request(method, f"https://127.0.0.1:{self.endpoint.port}{path}", headers=headers)
+
+    def admin_config(self) -> Path:
+        config = self.world.directory / "kfctl.json"
+        credentials.save(config, credentials.admitted(self.world.fleet_address, self.world.operator))
+        return config
+
+
+@contextlib.asynccontextmanager
+async def start(world: World, port: int = 0) -> AsyncIterator[Served]:
+    election = LeaderElection(
+        world.directory / "state", "127.0.0.1", lambda _: world.coordinator, world.directory / "-"
+    )
+    election.serving, election.server = world.coordinator, world.server
+    served = Served(world, election, Endpoint(election, port))
+    task = asyncio.create_task(served.endpoint.run())
+    try:
+        yield served
+        assert not task.done()
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+@pytest.fixture
+async def served(world: World, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
+    monkeypatch.setattr(endpoint, "REUSE_S_PER_BYTE", 0.0)
+    async with start(world) as result:
+        await within(LONG, result.endpoint.listening.wait())
+        monkeypatch.setattr(paths, "METRICS_PORT", result.endpoint.port)
+        yield result
+
+
+async def test_only_a_current_operator_reads_metrics(served: Served) -> None:
+    world = served.world
+    host, viewer, key = await node(world), add_operator(world, "viewer", "viewer"), identity.new_key()
+    request = identity.new_csr(key, "")
+    foreign = CertificateAuthority.from_key(identity.new_key(), "other").sign(request, "viewer", (identity.OPERATORS,))
+    for who in (None, Identity(key, foreign, "")):
+        with pytest.raises((httpx.TransportError, ssl.SSLError)):
+            await served.get(who)
+    other_key = Identity(key, world.coordinator.pki.fleet_ca.sign(request, "viewer", (identity.OPERATORS,)), "")
+    assert [(await served.get(who)).status_code for who in (host.identity, other_key, viewer)] == [403, 403, 200]
+    assert (await served.get(viewer, "/")).status_code == 404
+    assert [(await served.get(viewer, method=each)).status_code for each in ("POST", "HEAD")] == [405, 405]
+    world.coordinator.records.delete_operator("viewer")
+    refused = await served.get(viewer)
+    assert refused.status_code == 403
+    assert "kubefort_" not in refused.text
+
+
+async def test_follower_reports_only_itself_and_honors_revocation(served: Served) -> None:
+    world, directory = served.world, served.election.directory
+    await node(world)
+    viewer = add_operator(world, "viewer", "viewer")
+    await world.stop()
+    served.election.serving = served.election.server = None
+    move(directory, paths.DATABASE, paths.REPLICA)
+    text = (await served.get(viewer)).text
+    assert "\nkubefort_coordinator_leader 0.0\n" in text
+    assert 'kubefort_coordinator_store_info{store="etcd"}' in text
+    assert "kubefort_host" not in text
+    with contextlib.closing(SqliteStore(directory / paths.REPLICA.name)) as store:
+        Records(store).delete_operator("viewer")
+    assert (await served.get(viewer)).status_code == 403
+    move(directory, paths.REPLICA, paths.DATABASE)
+    await world.start()
+
+
+async def test_calls_and_drift_are_counted_and_a_removed_host_vanishes(served: Served) -> None:
+    world = served.world
+    host = await node(world)
+    async with world.control() as stub:
+        await status_of(stub.DeleteToken(control_pb2.DeleteTokenRequest(id="nosuch")))
+    async with host.stub() as stub:
+        call = stub.Connect()
+        await call.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
+        for reason in ("ChangeApplied", "DriftRepaired", "DriftRepaired"):
+            await call.write(fleet_pb2.ConnectRequest(event=document.encode(Event(time.time(), "", reason, "x"))))
+        await world.until(lambda: sum(each.source == "agent" for _, each in world.coordinator.records.events()) == 3)
+        text = (await served.get(world.operator, **{"Accept-Encoding": "identity"})).text
+    await asyncio.to_thread(prometheus.promtool, "check", "metrics", stdin=text)
+    assert {
+        "kubefort_coordinator_leader 1.0",
+        'kubefort_host_connected{host="w-1"} 1.0',
+        'kubefort_host_drift_repairs_total{host="w-1"} 2.0',
+        'kubefort_resources_applied_total{reason="ChangeApplied"} 1.0',
+        'kubefort_resources_applied_total{reason="DriftRepaired"} 2.0',
+        'kubefort_coordinator_rpcs_started_total{method="DeleteToken"} 1.0',
+        'kubefort_coordinator_unary_rpcs_finished_total{method="DeleteToken"} 1.0',
+        'kubefort_coordinator_rpc_errors_total{code="PERMISSION_DENIED",method="DeleteToken"} 1.0',
+    } <= {*text.splitlines()}
+    world.coordinator.records.delete_host("w-1")
+    assert "w-1" not in (await served.get(world.operator)).text
+
+
+async def test_idle_and_malformed_clients_do_not_lock_out_a_scrape(served: Served) -> None:
+    port = served.endpoint.port
+    with contextlib.ExitStack() as stack:
+        for number in range(200):
+            client = stack.enter_context(socket.create_connection(("127.0.0.1", port), 5, ("127.0.0.2", 0)))
+            client.send((b"", b"\x16", b"GET /metrics HTTP/1.1\r\n\r\n")[number % 3])
+            await asyncio.sleep(0)
+        for request in (b"\0\r\n\r\n", b"GET /" + b"a" * 20_000):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=served.context(served.world.operator))
+            writer.write(request)
+            with contextlib.suppress(ConnectionError):
+                assert await within(LONG, reader.read()) == b""
+            writer.transport.abort()
+        assert (await served.get(served.world.operator)).status_code == 200
+        handlers = [each for each in asyncio.all_tasks() if "Endpoint._handle" in repr(each.get_coro())]
+        assert 0 < len(handlers) <= endpoint.LIMITS.slots
+
+
+async def test_taken_port_is_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoint, "RETRY_S", 0.01)
+    taken = socket.create_server(("127.0.0.1", 0))
+    async with start(world, taken.getsockname()[1]) as served:
+        await world.token()
+        assert not served.endpoint.listening.is_set()
+        taken.close()
+        await within(LONG, served.endpoint.listening.wait())
+        assert (await served.get(world.operator)).status_code == 200
+
+
+async def test_idle_coordinator_does_not_import_the_library() -> None:
+    code = "import sys, kubefort_coordinator.main; sys.exit('prometheus_client' in sys.modules)"
+    assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", code)).wait() == 0
+
+
+async def test_setup_renews_and_exports_only_a_viewers_key(served: Served, tmp_path: Path) -> None:
+    config, directory, records = served.admin_config(), tmp_path / "scrape", served.world.coordinator.records
+    await metrics.setup(config, directory, "prometheus", "", dry_run=True)
+    assert not directory.exists()
+    assert records.operator("prometheus") is None
+    assert (await metrics.setup(config, directory, "prometheus", "12", dry_run=False)).created
+    own, client = directory / metrics.CONFIG, directory / metrics.CLIENT
+    before = client.read_text()
+    credentials.save(own, msgspec.structs.replace(credentials.read(own), renew_from=0.0))
+    assert not (await metrics.setup(tmp_path / "none", directory, "ignored", "", dry_run=False)).created
+    assert client.read_text() != before
+    assert (client.stat().st_mode & 0o777, client.stat().st_gid) == (0o640, 12)
+
+    with pytest.raises(InvalidInput):
+        await metrics.setup(config, config.parent, "prometheus", "", dry_run=False)
+    assert not (config.parent / metrics.CLIENT).exists()
+    own.unlink()
+    with pytest.raises(Refused):
+        await metrics.setup(config, directory, "second", "", dry_run=False)
+    assert records.operator("second") is None
+
+
+@pytest.mark.slow
+async def test_prometheus_keeps_scraping_through_a_rotation_of_the_fleet_ca(served: Served, tmp_path: Path) -> None:
+    served.world.coordinator.records.put_cluster(CLUSTER)
+    config, directory, address = served.admin_config(), tmp_path / "scrape", f"127.0.0.1:{free_ports(1)[0]}"
+    done = await metrics.setup(config, directory, "prometheus", "", dry_run=False)
+    settings = f"rule_files: [{json.dumps(str(prometheus.RULES))}]\n{done.config.replace('15s', '1s')}"
+    (tmp_path / "prometheus.yml").write_text(settings)
+    flags = (f"--config.file={tmp_path}/prometheus.yml", f"--storage.tsdb.path={tmp_path}/data")
+
+    with run_process(tmp_path / "log", str(prometheus.binary()), *flags, f"--web.listen-address={address}") as process:
+
+        async def scraped(up: int) -> None:
+            expression = f"up == {up} and timestamp(up) > {time.time()}"
+
+            async def attempt() -> None:
+                assert await asyncio.to_thread(prometheus.query, address, expression)
+
+            await eventually(attempt, process, but=httpx.HTTPError)
+
+        await scraped(1)
+        for each in prometheus.dashboard_queries():
+            await asyncio.to_thread(prometheus.query, address, each)
+        await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(until="use"), LONG, False, "json")
+        await scraped(1)
+        await metrics.setup(config, directory, "prometheus", "", dry_run=False)
+        await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(), LONG, False, "json")
+        assert served.world.coordinator.records.fleet_ca().version == 2
+        await scraped(1)
+        served.world.coordinator.records.delete_operator("prometheus")
+        await scraped(0)

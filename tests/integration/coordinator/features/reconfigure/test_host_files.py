@@ -1,0 +1,137 @@
+"""Rolling out `files`, `registries` and `proxy`, with real streams and fake etcd and API servers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import msgspec
+import pytest
+from kubefort.errors import InvalidInput
+from kubefort.model import document
+from kubefort.model.host_files import secret_name, sources
+from kubefort.model.operation import ApplyArguments, ConfigureArguments
+from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.features.apply import planner
+
+from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
+
+POLICY = "/etc/kubernetes/audit.yaml"
+MOTD = {"path": "/etc/motd", "source": "file", "allHosts": True}
+AUDIT = {
+    "files": [{"path": POLICY, "source": "file"}],
+    "components": {"kube-apiserver": {"extraArgs": {"audit-policy-file": POLICY}}},
+}
+
+
+def plan(running: Running, content: bytes, **settings: Any) -> tuple[tuple[str, document.Document], ...]:
+    coordinator = running.world.coordinator
+    file = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
+    steps = planner.plan(
+        ApplyArguments("f", file, {"file": coordinator.pki.store_file(content, content == b"unused")}), coordinator
+    )
+    assert content not in document.encode((steps.operations, steps.differences))
+    return steps.operations
+
+
+async def apply(running: Running, content: bytes, **settings: Any) -> None:
+    for kind, arguments in plan(running, content, **settings):
+        ended = await running.end((await running.start(kind, msgspec.structs.replace(arguments, gate=QUICK_GATE))).id)
+        assert (ended.status, ended.error) == ("succeeded", "")
+    assert plan(running, content, **settings) == ()
+
+
+async def test_file_and_flag_arrive_together_on_one_control_plane_at_a_time(running: Running) -> None:
+    await running.bootstrap()
+    coordinator, seen = running.world.coordinator, []
+    update = coordinator.publisher.update_host
+
+    def spy(name: str, **changes: Any) -> None:
+        update(name, **changes)
+        if "restarts" in changes and name in CONTROL_PLANES:
+            clusters = [coordinator.publisher.spec(each).cluster for each in CONTROL_PLANES]
+            seen.append([len(each.files) + len(each.component("kube-apiserver").extra_args) for each in clusters])
+
+    coordinator.publisher.update_host = spy  # type: ignore[method-assign]
+    await apply(running, b"SECRET-1", **AUDIT)
+    assert seen == [[2, 0, 0], [2, 2, 0], [2, 2, 2]]
+    assert [*coordinator.publisher.spec("cp-1").restarts] == ["kube-apiserver"]
+    worker = coordinator.publisher.spec("w-1")
+    assert (worker.cluster.files, worker.restarts) == ((), {})
+    assert all(host.fields == {} for host in coordinator.records.hosts())
+
+
+async def test_changed_password_reaches_workers_and_the_old_one_is_deleted(running: Running) -> None:
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    for password in (b"SECRET-1", b"SECRET-2"):
+        await apply(running, password, registries={"a.example": {"username": "u", "passwordFile": "file"}})
+    (name,) = map(secret_name, sources(coordinator.publisher.spec("w-1").cluster))
+    assert coordinator.credentials.secret(name, "w-1") == b"SECRET-2"
+    assert coordinator.pki.stored_files() == {name}
+    await apply(running, b"unused", registries={})
+    assert coordinator.pki.stored_files() == set()
+
+
+async def test_interrupted_change_is_reverted_by_a_file_that_omits_the_setting(running: Running) -> None:
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    coordinator.publisher.update_host("w-1", fields={"proxy": {"httpProxy": "http://proxy"}})
+    assert plan(running, b"unused") == (("configure", ConfigureArguments(fields={"proxy": None})),)
+    await apply(running, b"unused")
+    assert coordinator.publisher.spec("w-1").cluster.proxy is None
+    assert {*coordinator.publisher.spec("w-1").restarts} == {"containerd", "kubelet"}
+    assert coordinator.publisher.spec("cp-1").restarts == {}
+
+
+async def test_reference_to_an_unknown_file_is_refused(running: Running) -> None:
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    await apply(running, b"SECRET-1", **AUDIT)
+    coordinator.pki.prune_files(set())
+    with pytest.raises(InvalidInput):
+        stored_files.require(coordinator, coordinator.records.require_cluster().cluster)
+
+
+async def test_file_of_a_queued_operation_is_kept(running: Running) -> None:
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    ((_, arguments),) = plan(running, b"SECRET-1", **AUDIT)
+    record, replace = coordinator.records.operations()[0], msgspec.structs.replace
+    for status, kept in (("queued", 1), ("aborted", 0)):
+        state = replace(record.state, id="later", kind="configure", status=status)
+        coordinator.records.put_operation(replace(record, state=state, arguments=msgspec.to_builtins(arguments)))
+        stored_files.prune(coordinator)
+        assert len(coordinator.pki.stored_files()) == kept
+
+
+def phases(running: Running) -> list[tuple[str, str]]:
+    last = running.world.coordinator.records.operations()[-1]
+    return [(phase.name, phase.host) for phase in last.state.phases]
+
+
+async def test_file_that_no_component_uses_goes_to_all_hosts_at_once(running: Running) -> None:
+    await running.bootstrap()
+    world, spec = running.world, running.world.coordinator.publisher.spec
+    before = {host.name: spec(host.name).generation for host in world.hosts}
+    await world.host_named("cp-1").stop()
+    applying = asyncio.create_task(apply(running, b"SECRET-1", files=[MOTD]))
+    await world.until(lambda: all(host.specs[-1].cluster.files for host in world.hosts[1:]))
+    assert world.coordinator.records.operations()[-1].state.status == "running", "cp-1 has not confirmed the file"
+    world.host_named("cp-1").start()
+    await applying
+    assert phases(running) == [("write-files", ""), ("record-settings", "")]
+    assert {name: spec(name).generation - 1 for name in before} == before
+    assert [spec(name).restarts for name in before] == [{}] * 4
+
+
+async def test_only_hosts_that_restart_a_component_for_a_file_take_turns(running: Running) -> None:
+    await running.bootstrap()
+    await apply(running, b"SECRET-1", **AUDIT)
+    await apply(running, b"SECRET-2", **AUDIT)
+    gate = ("gate", "")
+    planes = [("record-health", ""), *(each for name in CONTROL_PLANES for each in (("reconfigure", name), gate))]
+    assert phases(running) == [*planes, ("write-files", ""), ("record-settings", "")]
+    await apply(running, b"SECRET-3", files=[{**MOTD, "components": ["kubelet"]}, {"path": POLICY, "source": "file"}])
+    assert phases(running) == [*planes, ("reconfigure", "w-1"), gate, ("record-settings", "")]

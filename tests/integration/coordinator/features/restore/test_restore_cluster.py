@@ -1,0 +1,304 @@
+"""One backup brings back the whole cluster on a new host, from a file or from an S3 server on loopback (moto)."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from kubefort.config.validation import validate
+from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.model.bgp import Bgp, BgpPeer
+from kubefort.model.cluster import Cluster, EtcdSnapshots, VirtualIP
+from kubefort.model.etcd_operation import SnapshotArguments
+from kubefort.model.host_files import secret_name, sources
+from kubefort.model.operation import ConfigureArguments
+from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
+from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.spec import RebootSpec
+from kubefort.model.status import Facts
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.daemon import scheduler
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES
+from kubefort_coordinator.core.state.records.documents import RebootState
+from kubefort_coordinator.core.util import disk_space, encryption
+from kubefort_coordinator.features.backups import backup, backup_coverage, backup_file, snapshots
+from kubefort_coordinator.features.backups.s3 import Bucket
+from kubefort_coordinator.features.restore import prepare as restore_cluster
+from kubefort_coordinator.main import setup
+from msgspec.structs import replace
+
+from tests.support.coordinator.fakes import bundle
+from tests.support.coordinator.running import CONTROL_PLANES, Running
+from tests.support.servers import s3
+
+KEY = encryption.new_key()
+PUBLIC = encryption.public_key(KEY)
+
+
+@pytest.fixture
+async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
+    """Three control-plane hosts at 192.0.2.1 to .3, and a worker. A backup gets its snapshot from the fake etcd."""
+    await running.bootstrap()
+    monkeypatch.setattr(Coordinator, "etcd", lambda *_: running.fakes.etcd)
+    for host in running.world.hosts:
+        host.remembers = True
+    return running
+
+
+def change(cluster: Running, **settings: Any) -> None:
+    coordinator = cluster.world.coordinator
+    coordinator.publisher.update_cluster(cluster=replace(coordinator.records.require_cluster().cluster, **settings))
+
+
+async def back_up(cluster: Running, name: str = "backup.tar") -> str:
+    return await backup.save(cluster.world.coordinator.directory, cluster.world.directory / name, PUBLIC)
+
+
+async def prepare(cluster: Running, name: str = "new1", address: str = "192.0.2.9", **changes: Any) -> RestorePlan:
+    directory = cluster.world.directory
+    facts, network = Facts(name, "new-machine", address), f"{address.rpartition('.')[0]}.0/24"
+    request = RestoreRequest(str(directory / "backup.tar"), facts, (network,), (str(directory / "bundle"),))
+    shutil.rmtree(directory / "prepared", ignore_errors=True)
+    return await restore_cluster.prepare(directory / "prepared", replace(request, **changes), KEY)
+
+
+async def restore(cluster: Running, plan: RestorePlan) -> None:
+    """Lose the control plane, and do what kfctl does with a plan. The worker is away until the restore has ended."""
+    world, facts = cluster.world, plan.request.facts
+    for host in world.hosts:
+        await host.stop()
+    await world.stop()
+    (world.directory / "state").rename(world.directory / "lost")
+    (world.directory / "prepared").rename(world.directory / "state")
+    await world.start()
+    world.hosts[:] = [world.host_named("w-1")]
+    new = world.host(facts.hostname, address=facts.address, machine_id=facts.machine_id)
+    assert (await new.enrol(await world.token(host=new.name), bare=True)).operation_id == "", "no join may start"
+    new.start()
+    assert (await cluster.end(plan.operation)).error == ""
+
+
+@pytest.mark.parametrize(("name", "address"), [("new1", "192.0.2.9"), ("cp-2", "192.0.2.9"), ("new1", "192.0.2.1")])
+async def test_the_new_host_replaces_the_control_plane(cluster: Running, name: str, address: str) -> None:
+    assert await back_up(cluster) == ""
+    cidrs = cluster.world.coordinator.publisher.spec("cp-2").node.pod_cidrs
+    cluster.fakes.kubernetes.pods.append({"metadata": {"name": "a", "namespace": "b"}, "spec": {"nodeName": "cp-3"}})
+    plan = await prepare(cluster, name, address)
+    await restore(cluster, plan)
+    coordinator = cluster.world.coordinator
+    assert ([each.name for each in coordinator.hosts.members()], plan.workers) == (["w-1", name], ("w-1",))
+    assert ({*cluster.fakes.kubernetes.deleted}, cluster.fakes.kubernetes.pods) == ({*CONTROL_PLANES} - {name}, [])
+    spec, (snapshot,) = coordinator.publisher.spec(name), snapshots.usable(coordinator)
+    sources = {each.etcd.restore.snapshot for each in cluster.world.hosts[-1].specs if each.etcd and each.etcd.restore}
+    assert (sources, spec.cluster.endpoint) == ({snapshot.data}, f"{address}:6443")
+    assert (spec.node.pod_cidrs == cidrs) == (name == "cp-2"), "the pod CIDR of a Node is immutable"
+    assert not coordinator.records.is_unconfirmed()
+    with pytest.raises(Refused):
+        OPERATION_TYPES["restore"].check(RestoreClusterArguments(name), coordinator)
+
+
+@pytest.mark.parametrize("removed", [False, True])
+async def test_a_taint_removed_with_kubectl_stays_removed_on_a_new_host(cluster: Running, removed: bool) -> None:
+    nodes = cluster.fakes.kubernetes.nodes
+    if removed:
+        nodes["cp-2"]["spec"]["taints"].clear()
+    await back_up(cluster)
+    await restore(cluster, await prepare(cluster))
+    assert bool(nodes["new1"]["spec"].get("taints")) != removed
+
+
+@pytest.mark.parametrize("rotated", [False, True])
+async def test_a_worker_that_changed_later_is_reverted_unless_it_has_newer_keys(
+    cluster: Running, rotated: bool
+) -> None:
+    await back_up(cluster)
+    await cluster.end((await cluster.join("w-2", "worker"))[1])
+    change(cluster, kubelet={"maxPods": 42})
+    await cluster.world.delivered()
+    worker = cluster.world.host_named("w-1")
+    worker.specs[-1] = replace(worker.specs[-1], key_versions={"kubernetes": (2,)} if rotated else {})
+    await restore(cluster, await prepare(cluster))
+    worker.start()
+    coordinator = cluster.world.coordinator
+    await cluster.world.until(lambda: coordinator.sessions.session("w-1").connections > 0)
+    assert coordinator.fencing.may_send_spec("w-1") != rotated
+    assert ("key_versions" in coordinator.fencing.diverged_fields("w-1")) == rotated
+
+
+async def test_a_host_with_a_lost_name_gets_its_bgp_peer_and_password(cluster: Running) -> None:
+    source = cluster.world.coordinator.pki.store_file(b"password")
+    peer = BgpPeer("192.0.2.254", 65001, hosts=(*CONTROL_PLANES, "w-1"), password_file=source)
+    change(cluster, bgp=Bgp(65010, (peer,), announce_pod_ranges=True))
+    await back_up(cluster)
+    with pytest.raises(Refused) as refusal:
+        await prepare(cluster)
+    assert "cp-2" in refusal.value.hint
+    await restore(cluster, await prepare(cluster, "cp-2"))
+    (name,) = map(secret_name, sources(cluster.world.coordinator.publisher.spec("cp-2").cluster))
+    assert cluster.world.coordinator.credentials.secret(name, "cp-2") == b"password"
+
+
+async def test_another_network_needs_new_addresses(cluster: Running) -> None:
+    cluster.world.coordinator.pki.ensure_service_key(1)
+    pool = ServiceLoadBalancer(("192.0.2.200-192.0.2.210",))
+    change(cluster, vip=VirtualIP("192.0.2.100"), endpoint="192.0.2.100:6443", service_load_balancer=pool)
+    await back_up(cluster)
+    with pytest.raises(Refused) as refusal:
+        await prepare(cluster, address="198.51.100.9")
+    assert "--vip and --service-addresses" in refusal.value.hint
+    new: dict[str, Any] = {"address": "198.51.100.9", "service_addresses": ("198.51.100.200",)}
+    with pytest.raises(InvalidInput):
+        await prepare(cluster, vip="nonsense", **new)
+    plan = await prepare(cluster, vip="198.51.100.100", **new)
+    assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ("w-1",))
+    setup(cluster.world.directory / "prepared", "198.51.100.9", None, None)
+    records = Coordinator(cluster.world.directory / "prepared").records
+    assert (records.require_host("w-1").left_behind, records.settings().moved) == (True, True)
+    with pytest.raises(Refused, match="virtual IP"):
+        await prepare(cluster, address="192.0.2.100")
+
+
+async def test_an_external_etcd_keeps_its_data_and_three_coordinators_become_one(cluster: Running) -> None:
+    change(cluster, external_etcd=("https://192.0.2.50:2379",), store="etcd")
+    await back_up(cluster)
+    plan = await prepare(cluster)
+    await restore(cluster, plan)
+    assert ({each.etcd for each in cluster.world.hosts[-1].specs}, plan.spec.store_epoch) == ({None}, 0)
+    assert not [each for each in cluster.fakes.etcd.log if each.startswith("delete")]
+
+
+async def test_the_bundle_must_have_the_version_and_another_build_pauses_the_workers(
+    cluster: Running, tmp_path: Path
+) -> None:
+    await back_up(cluster)
+    plan = await prepare(cluster, bundles=(str(bundle(tmp_path / "newer", "v1.37.0")),))
+    assert (plan.missing_bundles, plan.operation) == (("v1.36.2",), "")
+    manifest = bundle(tmp_path / "rebuilt") / "manifest.json"
+    manifest.write_text(manifest.read_text().replace("pause:v1.36.2", "pause:other"))
+    await prepare(cluster, bundles=(str(manifest.parent),))
+    assert Coordinator(cluster.world.directory / "prepared").hosts.is_paused("w-1")
+
+
+@pytest.mark.parametrize("damage", ["cut", "flipped", "swapped"])
+async def test_a_damaged_backup_is_refused(cluster: Running, tmp_path: Path, damage: str) -> None:
+    await back_up(cluster)
+    file = cluster.world.directory / "backup.tar"
+    content = bytearray(file.read_bytes())
+    start = content.rindex(b"age-encryption.org/v1")
+    if damage == "swapped":
+        state = encryption.encrypt(backup_file.archive(backup_file.read_state(file, KEY)), PUBLIC)
+        (tmp_path / "plain").write_text("other etcd data")
+        encryption.encrypt_file(tmp_path / "plain", tmp_path / "other", cluster.world.coordinator.pki.snapshot_key)
+        backup_file.write(file, tmp_path / "other", state)
+    else:
+        content[start + 20] ^= 1
+        file.write_bytes(content[: start + 20] if damage == "cut" else content)
+    with pytest.raises(InvalidInput, match=f"{file} is damaged"):
+        await prepare(cluster, bundles=())  # a dry run has no bundle, and a real one should not download it first
+
+
+async def test_a_full_disk_is_reported_before_the_backup_is_unpacked(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await back_up(cluster)
+    monkeypatch.setattr(disk_space, "RESERVE_BYTES", 1 << 60)
+    with pytest.raises(KubefortError, match="MiB free"):
+        await prepare(cluster)
+    assert not [*(cluster.world.directory / "prepared").iterdir()]
+
+
+async def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup(cluster: Running) -> None:
+    publisher = cluster.world.coordinator.publisher
+    await cluster.end((await cluster.join("w-2", "worker"))[1])
+    publisher.update_host("w-2", leaving=True)
+    reboot = RebootState("updating", RebootSpec(1, "update"))
+    publisher.update_host("w-1", reboot=reboot, containerd="2.2.0")
+    await back_up(cluster)
+    assert (await prepare(cluster)).workers == ("w-1",)
+    spec = Coordinator(cluster.world.directory / "prepared").publisher.spec("w-1")
+    assert (spec.reboot, spec.containerd) == (None, "")
+
+
+async def test_without_etcd_a_backup_warns_and_replaces_no_file(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def down() -> None:
+        raise Unavailable("etcd does not respond")
+
+    coordinator, members = cluster.world.coordinator, cluster.fakes.etcd.members
+    monkeypatch.setattr(cluster.fakes.etcd, "members", down)
+    assert await back_up(cluster)
+    with pytest.raises(Refused, match="no etcd snapshot"):
+        await prepare(cluster)
+    with pytest.raises(Refused):
+        await back_up(cluster)
+    (cluster.world.directory / "backup.tar").unlink()
+    monkeypatch.setattr(cluster.fakes.etcd, "members", members)
+    await snapshots.create(coordinator, "earlier")
+    monkeypatch.setattr(cluster.fakes.etcd, "members", down)
+    assert "earlier" in await back_up(cluster)
+    assert any("earlier" in step for step in (await prepare(cluster)).steps)
+
+
+async def test_a_backup_is_also_a_snapshot_for_the_running_cluster(cluster: Running) -> None:
+    await back_up(cluster)
+    assert (await snapshots.add(cluster.world.coordinator, cluster.world.directory / "backup.tar")).verified
+
+
+async def test_with_recipients_snapshots_are_backups_that_stay_current_and_restore_from_s3(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def save() -> str:
+        assert (await cluster.end((await cluster.start("etcd-snapshot", SnapshotArguments())).id)).error == ""
+        return coordinator.records.snapshots()[-1].artifact.name
+
+    coordinator = cluster.world.coordinator
+    (coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "kubefort")
+    with s3.serving() as store:
+        where = {"source": "s3://backups/prod", "s3_endpoint": store.endpoint}
+        change(cluster, etcd_snapshots=EtcdSnapshots(s3=store))
+        await save()
+        assert not scheduler.backup_due(coordinator)
+        with pytest.raises(InvalidInput, match=r"s3://backups/prod/.* contains no coordinator state"):
+            await prepare(cluster, **where)
+
+        recipients = (encryption.public_key(encryption.new_key()), PUBLIC)
+        settings = EtcdSnapshots(retention=2, s3=store, recipients=recipients)
+        await cluster.end(
+            (await cluster.start("configure", ConfigureArguments(fields={"etcd_snapshots": settings}))).id
+        )
+        assert scheduler.backup_due(coordinator)
+        older = await save()
+        assert (scheduler.backup_due(coordinator), coordinator.records.snapshots()[-1].backup) == (False, True)
+        await cluster.end((await cluster.join("w-2", "worker"))[1])
+        assert scheduler.backup_due(coordinator)
+        newest = await save()
+        last = backup_coverage.last_backup(coordinator.directory, coordinator.records)
+        assert last is not None
+        assert (last.changed, last.missing_keys) == ((), ())
+
+        plan = await prepare(cluster, **where)
+        assert any("s3://backups/prod/" in each for each in plan.consequences[1:]), "a test must not expire backups"
+        url = plan.consequences[0].rpartition(" ")[2]
+        assert (url.endswith(newest), plan.workers) == (True, ("w-1", "w-2"))
+        assert (await prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w-1",)
+        with pytest.raises(Refused, match="no backup"):
+            await prepare(cluster, **where | {"source": "s3://backups/pro"})
+        other = Bucket(store, "other-cluster", None)
+        await other.put(snapshots.directory(coordinator) / newest)
+        with pytest.raises(Refused, match="several clusters"):
+            await prepare(cluster, **where)
+
+
+def test_a_recipient_with_a_typo_is_invalid() -> None:
+    def problems(key: str) -> list[str]:
+        cluster = Cluster("v1.36.2", etcd_snapshots=EtcdSnapshots(recipients=(key,)))
+        return [str(each) for each in validate(cluster) if each.path.startswith("etcdSnapshots")]
+
+    typo = PUBLIC[:-1] + ("q" if PUBLIC[-1] != "q" else "p")
+    assert [len(problems(key)) for key in (PUBLIC, typo, KEY)] == [0, 1, 1]
+    assert KEY not in problems(KEY)[0]

@@ -1,0 +1,126 @@
+"""The role that each operation needs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from kubefort.model.operation import OperationState
+from kubefort.model.status import Facts
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.core.api.permissions import OPERATOR_TYPES, role_for_operation, role_for_request
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, PLANNERS
+from kubefort_coordinator.core.state.records import HostRecord, OperationRecord, Records, Settings, TokenRecord
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+
+TRUSTED = "example.com.node-restriction.kubernetes.io/pci"
+
+
+@pytest.fixture(scope="module")
+def records(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    directory: Path = tmp_path_factory.mktemp("permissions")
+    records, facts = Records(SqliteStore(directory / "state.db")), Facts("", "", "")
+    records.put_settings(Settings("192.0.2.4"))
+    records.put_host(HostRecord("cp", "control-plane", "192.0.2.1", facts, 0))
+    records.put_host(HostRecord("w", "worker", "192.0.2.2", facts, 1))
+    records.put_host(HostRecord("trusted", "worker", "192.0.2.3", facts, 2, labels={TRUSTED: "true"}))
+    records.put_host(HostRecord("coordinator", "worker", "192.0.2.4", facts, 3))
+    yield records
+    records.store.close()
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "role"),
+    [
+        ("drain", {"host": "w"}, "operator"),
+        ("reset", {"host": "w", "force": True}, "operator"),
+        ("vip-move", {"host": "cp"}, "operator"),
+        ("restart", {"component": "containerd"}, "operator"),
+        ("label", {"host": "w", "change": {"labels": {"disk": "ssd"}}}, "operator"),
+        ("upgrade", {"version": "v1.36.3", "gate": {"soakS": 1}}, "operator"),
+        ("upgrade-component", {"component": "etcd"}, "operator"),
+        ("etcd-snapshot", {"name": "a"}, "operator"),
+        *((kind, {"host": host}, "admin") for kind in ("reset", "join") for host in ("cp", "trusted", "coordinator")),
+        ("label", {"host": "w", "change": {"labels": {TRUSTED: "true"}}}, "admin"),
+        ("label", {"host": "w", "change": {"labels": {"node-role.kubernetes.io/control-plane": ""}}}, "admin"),
+        *((kind, {"gate": {"command": ["sh"]}}, "admin") for kind in OPERATOR_TYPES),
+        ("reset", {"host": "w", "successor": "new"}, "admin"),  # only an admin can create its token
+        ("upgrade", {"aNewArgument": 1}, "admin"),
+        ("upgrade-component", {"component": "containerd"}, "admin"),
+        ("etcd-snapshot", {"file": "/etc/shadow"}, "admin"),
+        *((kind, {}, "admin") for kind in ("apply", "configure", "bootstrap", "adopt", "convert", "load-balancer")),
+        *((kind, {}, "admin") for kind in ("rotate", "import-certificates", "etcd-restore", "store", "self-upgrade")),
+        ("a-new-kind", {}, "admin"),
+        ("reboot", {"all": True}, "admin"),
+        ("upgrade", {"drain": {"onTimeout": "ignore", "timeoutS": 5}}, "operator"),
+        *(
+            (kind, {"drain": drain}, "admin")  # it would apply to the trusted hosts too
+            for kind in ("upgrade", "multi-minor-upgrade", "upgrade-component")
+            for drain in ({"onTimeout": "delete"}, {"deleteEmptydirData": True}, {"deleteUnmanagedPods": True})
+        ),
+    ],
+)
+def test_role_for_operation(records: Records, kind: str, arguments: dict[str, Any], role: str) -> None:
+    assert role_for_operation(kind, arguments, records) == role
+
+
+def test_table_names_only_existing_kinds_and_arguments() -> None:
+    for name, allowed in OPERATOR_TYPES.items():
+        arguments = (OPERATION_TYPES.get(name) or PLANNERS[name]).arguments
+        assert {*allowed.split()} <= {each.encode_name for each in msgspec.structs.fields(arguments)}
+
+
+def test_resuming_needs_the_role_for_the_whole_queue(records: Records) -> None:
+    first = OperationState("restart-1", "restart", "", "paused", (), next="configure-2")
+    second = OperationState("configure-2", "configure", "", "queued", (), after="restart-1", next="restart-3")
+    third = OperationState("restart-3", "restart", "", "queued", (), after="configure-2")
+    for state in (first, second, third):
+        records.put_operation(OperationRecord(state, {}))
+    for state in (first, third):
+        request = control_pb2.ResumeOperationRequest(id=state.id)
+        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == "admin"
+
+
+def test_resuming_an_aborted_part_of_a_queue_needs_the_role_for_its_start(records: Records) -> None:
+    first = OperationState("configure-4", "configure", "", "aborted", (), next="restart-5")
+    second = OperationState("restart-5", "restart", "", "aborted", (), after="configure-4")
+    records.put_operation(OperationRecord(second, {}, deferred=True))
+    request = control_pb2.ResumeOperationRequest(id=second.id)
+    for state, role in ((first, "admin"), (msgspec.structs.replace(first, status="succeeded"), "operator")):
+        records.put_operation(OperationRecord(state, {}))
+        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == role
+
+
+def role_for(records: Records, request: Any) -> str:
+    method = f"/kubefort.v1.ControlService/{request.DESCRIPTOR.name.removesuffix('Request')}"
+    return role_for_request(method, request, records)
+
+
+@pytest.mark.parametrize("host", ["w", "cp", "trusted", "coordinator"])
+def test_reboot_needs_the_role_of_a_drain(records: Records, host: str) -> None:
+    drain = role_for_operation("drain", {"host": host}, records)
+    assert role_for_operation("reboot", {"hosts": ["w", host]}, records) == drain
+
+
+@pytest.mark.parametrize("host", ["w", "trusted"])
+def test_ignoring_checks_and_deleting_a_token_need_the_role_for_their_host(records: Records, host: str) -> None:
+    role = role_for_operation("join", {"host": host, "ignoredChecks": ["all"]}, records)
+    records.put_operation(OperationRecord(OperationState("restart-6", "restart", "", "failed", ()), {}, (host,)))
+    assert role_for(records, control_pb2.ResumeOperationRequest(id="restart-6")) == "operator"
+    assert role_for(records, control_pb2.ResumeOperationRequest(id="restart-6", ignored_checks=["all"])) == role
+    records.put_token(TokenRecord("abcdef", "", "worker", 1, 0.0, host=host))
+    assert role_for(records, control_pb2.DeleteTokenRequest(id="abcdef")) == role
+
+
+def test_interrupting_an_operation_needs_the_role_to_abort_it(records: Records) -> None:
+    start = control_pb2.StartOperationRequest(kind="reset", arguments=b'{"host": "w"}')
+    resume = control_pb2.ResumeOperationRequest(id="reset-7")
+    records.put_operation(OperationRecord(OperationState("reset-7", "reset", "", "failed", ()), {"host": "w"}, ("w",)))
+    for arguments, role in (({"host": "w"}, "operator"), ({"host": "w", "successor": "new"}, "admin")):
+        running = OperationState("reset-8", "reset", "", "running", ())
+        records.put_operation(OperationRecord(running, {**arguments}, ("w",)))
+        requests = (control_pb2.AbortOperationRequest(id="reset-8"), start, resume)
+        assert {role_for(records, each) for each in requests} == {role}
+    records.delete_operation("reset-8")

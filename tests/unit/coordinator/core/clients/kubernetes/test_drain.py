@@ -1,0 +1,170 @@
+"""Test which pods a drain evicts, which block it, and how Eviction API responses are interpreted."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from unittest import mock
+
+import pytest
+from kubefort.errors import Unavailable
+from kubefort.model.operation import DrainSettings
+from kubefort.model.versions import parse
+from kubefort_coordinator.core.clients.kubernetes import drain, http
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.operations.upgrade import kube_proxy_gc
+
+EVICTED = {"deletionTimestamp": "now"}
+ENDED = {"phase": "Running", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]}
+
+
+def pod(name: str = "web", owner: str = "ReplicaSet", **changes: Any) -> dict[str, Any]:
+    owners = [{"kind": "Node"}, {"kind": owner, "controller": True}] if owner else []
+    metadata = {"name": name, "namespace": "shop", "ownerReferences": owners, **changes.pop("metadata", {})}
+    return {"metadata": metadata, "spec": {}, "status": {"phase": "Running"}, **changes}
+
+
+@pytest.mark.parametrize(
+    ("given", "evicted"),
+    [
+        (pod(), True),
+        (pod(owner=""), True),
+        (pod(owner="Job"), True),
+        (pod(metadata={"deletionTimestamp": "now"}), True),
+        (pod(owner="DaemonSet"), False),
+        (pod(metadata={"annotations": {"kubernetes.io/config.mirror": "hash"}}), False),
+        (pod(status={"phase": "Succeeded"}), False),
+        (pod(status={"phase": "Failed"}), False),
+        (pod(metadata=EVICTED, status=ENDED), False),
+        (pod(status=ENDED), True),
+        (pod(metadata=EVICTED, status={**ENDED, "initContainerStatuses": [{"state": {"running": {}}}]}), True),
+        (pod(metadata=EVICTED, status=ENDED, owner="StatefulSet"), True),
+        (pod(metadata=EVICTED, status=ENDED, spec={"volumes": [{"persistentVolumeClaim": {}}]}), True),
+    ],
+)
+def test_daemonset_static_and_finished_pods_are_not_evicted(given: dict[str, Any], evicted: bool) -> None:
+    assert (drain.evictable([given]) == [given]) is evicted
+
+
+EMPTY_DIR: dict[str, Any] = {"spec": {"volumes": [{"name": "cache", "emptyDir": {}}]}}
+
+
+@pytest.mark.parametrize(
+    ("given", "settings", "words"),
+    [
+        (pod(), DrainSettings(), ""),
+        (pod(owner=""), DrainSettings(), "--delete-unmanaged-pods"),
+        (pod(owner=""), DrainSettings(delete_unmanaged_pods=True), ""),
+        (pod(owner="", metadata={"deletionTimestamp": "now"}), DrainSettings(), ""),
+        (pod(**EMPTY_DIR), DrainSettings(), "emptyDir"),
+        (pod(**EMPTY_DIR), DrainSettings(delete_emptydir_data=True), ""),
+    ],
+)
+def test_unmanaged_pods_and_emptydir_data_require_a_flag(
+    given: dict[str, Any], settings: DrainSettings, words: str
+) -> None:
+    found = drain.eviction_blocker(given, settings)
+    assert (words in found and "shop/web" in found) if words else found == ""
+
+
+class Server:
+    """Returns canned responses and records the requests."""
+
+    def __init__(self, *answers: tuple[int, Any] | Exception) -> None:
+        self.answers = list(answers)
+        self.asked: list[tuple[str, str, dict[str, Any]]] = []
+
+    async def request(
+        self, _: object, server: str, method: str, path: str, body: bytes = b"", *__: Any
+    ) -> http.Response:
+        self.asked.append((f"{method} {path}", server, json.loads(body)))
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return http.Response(answer[0], json.dumps(answer[1]).encode())
+
+
+def client(monkeypatch: pytest.MonkeyPatch, *answers: tuple[int, Any] | Exception) -> tuple[Any, Server]:
+    server = Server(*answers)
+    monkeypatch.setattr(http, "client_context", lambda *_: None)
+    monkeypatch.setattr(http, "request", server.request)
+    return KubernetesClient(["https://one:6443", "https://two:6443"], b"", b"", b""), server
+
+
+BUDGET = {
+    "kind": "Status",
+    "reason": "TooManyRequests",
+    "message": "Cannot evict pod as it would violate the pod's disruption budget.",
+    "details": {
+        "causes": [{"reason": "DisruptionBudget", "message": "The disruption budget web needs 2 healthy pods"}]
+    },
+}
+ENDING = {
+    "reason": "Forbidden",
+    "message": "pods web is forbidden: unable to create new content in namespace shop because it is being terminated",
+    "details": {"causes": [{"reason": "NamespaceTerminating", "message": "namespace shop is being terminated"}]},
+}
+TWO_BUDGETS = {"reason": "InternalError", "message": "This pod has more than one PodDisruptionBudget, which ..."}
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        ((201, {"kind": "Status", "status": "Success"}), ""),
+        ((404, {"kind": "Status", "reason": "NotFound", "message": "gone"}), ""),
+        ((429, BUDGET), "The disruption budget web needs 2 healthy pods"),
+        ((403, ENDING), "namespace shop is being terminated"),
+        ((500, TWO_BUDGETS), "This pod has more than one PodDisruptionBudget, which ..."),
+    ],
+)
+async def test_eviction_succeeds_or_returns_the_reason(
+    monkeypatch: pytest.MonkeyPatch, answer: tuple[int, dict[str, Any]], expected: str
+) -> None:
+    kubernetes, server = client(monkeypatch, answer)
+    assert await kubernetes.evict("shop", "web") == expected
+    request, _, body = server.asked[0]
+    assert request == "POST /api/v1/namespaces/shop/pods/web/eviction"
+    assert (body["apiVersion"], body["kind"], body["metadata"]["name"]) == ("policy/v1", "Eviction", "web")
+
+
+async def test_eviction_fails_over_to_the_next_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    kubernetes, server = client(monkeypatch, Unavailable("off"), (201, {}))
+    assert await kubernetes.evict("shop", "web") == ""
+    assert [where for _, where, _ in server.asked] == ["https://one:6443", "https://two:6443"]
+    kubernetes, _ = client(monkeypatch, (502, "proxy error"), (201, {}))
+    assert await kubernetes.evict("shop", "web") == ""
+    kubernetes, _ = client(monkeypatch, (503, {"message": "starting"}), Unavailable("off"))
+    with pytest.raises(Unavailable, match="off"):
+        await kubernetes.evict("shop", "web")
+
+
+async def test_forbidden_eviction_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    kubernetes, _ = client(monkeypatch, (403, {"reason": "Forbidden", "message": "no"}))
+    with pytest.raises(ApiError, match="Forbidden"):
+        await kubernetes.evict("shop", "web")
+
+
+@pytest.mark.parametrize(("oldest", "api"), [("v1.21.9", "policy/v1beta1"), ("v1.22.0", "policy/v1")])
+async def test_eviction_api_version_follows_the_oldest_server(
+    monkeypatch: pytest.MonkeyPatch, oldest: str, api: str
+) -> None:
+    kubernetes, server = client(monkeypatch, (201, {}))
+    gone = pod("old", metadata={"deletionTimestamp": "now"})
+    assert await drain.evict(kubernetes, [pod(), gone], parse(oldest)) == [
+        "pod shop/web to terminate",
+        "pod shop/old to terminate",
+    ]
+    assert [body["apiVersion"] for _, _, body in server.asked] == [api]
+
+
+async def test_only_stuck_terminating_kube_proxy_pods_are_force_deleted() -> None:
+    runs: dict[str, Any] = {"containerStatuses": [{"state": {"running": {}}}]}
+    kubernetes = mock.create_autospec(KubernetesClient)
+    kubernetes.list.return_value = [
+        pod("crashed", status=ENDED),
+        pod("ending", metadata=EVICTED, status=runs),
+        pod("unknown", metadata=EVICTED),
+        pod("ended", metadata=EVICTED, status=ENDED),
+    ]
+    await kube_proxy_gc.remove(kubernetes)
+    kubernetes.delete.assert_awaited_once_with("Pod", "ended", "kube-system", force=True)

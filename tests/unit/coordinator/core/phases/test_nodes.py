@@ -1,0 +1,21 @@
+"""Starting nodes, including in a resumed bootstrap."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kubefort.model.cluster import Cluster
+from kubefort.model.status import Facts
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE
+from kubefort_coordinator.core.phases.nodes import StartNodes
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+
+
+async def test_existing_worker_node_does_not_wait_for_a_local_api_server(tmp_path: Path) -> None:
+    coordinator = Coordinator(tmp_path)
+    coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1"))
+    facts = Facts(hostname="w1", machine_id="w1", address="192.0.2.9")
+    coordinator.records.put_host(HostRecord("w1", "worker", facts.address, facts, 1, stage="node"))
+    assert await StartNodes(hosts=("w1",)).run(coordinator) is DONE
+    coordinator.close()

@@ -1,0 +1,116 @@
+"""The coordinator chooses the hosts of a rollout and their order."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.model.cluster import ComponentSettings
+from kubefort.model.document import Document
+from kubefort.model.operation import (
+    ComponentUpgradeArguments,
+    ConfigureArguments,
+    ConvertArguments,
+    LoadBalancerArguments,
+    RenewArguments,
+    RestartArguments,
+    RotateArguments,
+    UpgradeArguments,
+)
+from kubefort_coordinator.core.operations.registry import OPERATION_TYPES
+from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
+
+from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
+
+HOLDER_LAST = ("cp2", "cp3", "cp1")
+SCHEDULER = {"kube-scheduler": ComponentSettings(extra_args={"v": "4"})}
+
+
+@pytest.fixture(autouse=True)
+async def joined(fleet: Fleet) -> None:
+    for name in (*HOSTS, "w1"):
+        fleet.coordinator.publisher.update_host(name, joined=True)
+        fleet.report(name)
+
+
+def move_vip(fleet: Fleet, host: str) -> None:
+    fleet.holder = host
+    for name in HOSTS:
+        fleet.report(name)
+
+
+async def test_the_vip_holder_is_the_last_control_plane_host(fleet: Fleet) -> None:
+    assert rollout_order(fleet.coordinator, ("w1", *HOSTS, "cp2")) == (*HOLDER_LAST, "w1")
+    move_vip(fleet, "cp2")
+    assert rollout_order(fleet.coordinator, ("cp3", "cp2", "cp1")) == ("cp3", "cp1", "cp2")
+
+
+def test_hosts_that_joined_later_go_last() -> None:
+    assert in_journalled_order(("cp1", "cp4", "cp3"), HOLDER_LAST) == ("cp3", "cp1", "cp4")
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "workers"),
+    [
+        ("configure", ConfigureArguments(SCHEDULER), ()),
+        ("convert", ConvertArguments(("etcd",), "docker"), ()),
+        ("convert", ConvertArguments(("kube-proxy",), "docker"), ("w1",)),
+        ("convert", ConvertArguments(("etcd",), "docker", hosts=HOSTS), ()),
+        ("load-balancer", LoadBalancerArguments("nginx", "haproxy"), ()),
+        ("renew", RenewArguments(), ()),
+        ("restart", RestartArguments("etcd"), ()),
+        ("restart", RestartArguments("kubelet"), ("w1",)),
+        ("rotate", RotateArguments(("etcd",)), ()),
+        ("upgrade-component", ComponentUpgradeArguments("1.7.27-1", component="containerd"), ("w1",)),
+    ],
+)
+async def test_every_rollout_visits_the_vip_holder_last(
+    fleet: Fleet, kind: str, arguments: Document, workers: tuple[str, ...]
+) -> None:
+    phases = OPERATION_TYPES[kind].phases(
+        OPERATION_TYPES[kind].resolve(arguments, fleet.coordinator), fleet.coordinator
+    )
+    assert tuple(dict.fromkeys(phase.host for phase in phases if phase.host)) == (*HOLDER_LAST, *workers)
+
+
+async def test_a_repeated_request_attaches_after_the_vip_has_moved(fleet: Fleet) -> None:
+    first = fleet.runner.begin("restart", RestartArguments("etcd"))
+    move_vip(fleet, "cp3")
+    again = fleet.runner.begin("restart", RestartArguments("etcd"))
+    assert (again.id, again.phases) == (first.id, first.phases)
+
+
+async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet) -> None:
+    fleet.coordinator.publisher.update_host("cp1", settings=SCHEDULER)
+    assert OPERATION_TYPES["configure"].resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (
+        *HOSTS,
+        "w1",
+    )
+
+
+async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet) -> None:
+    resolved = OPERATION_TYPES["convert"].resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
+    assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", hosts=HOLDER_LAST, cluster_wide=True)
+
+
+async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) -> None:
+    fleet.coordinator.publisher.update_host("cp2", run_modes={"etcd": "docker"})
+    state = fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker", hosts=("cp2",)))
+    assert (state.id, state.status, fleet.runner.states()) == ("", "succeeded", [])
+    assert fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker")).status == "running"
+
+
+async def test_an_upgrade_expands_patterns_and_skips_unreachable_workers(fleet: Fleet) -> None:
+    coordinator, resolve = fleet.coordinator, OPERATION_TYPES["upgrade"].resolve
+    for name in ("a-1", "a-2", "b-1", "b-2", "away"):
+        coordinator.records.put_host(msgspec.structs.replace(coordinator.records.require_host("w1"), name=name))
+        if name != "away":
+            coordinator.sessions.connected(name)
+    groups = (("b-2",), ("b-*", "a-2"))
+    resolved = resolve(UpgradeArguments("v1.37.0", groups=groups, skip_unreachable=True), coordinator)
+    assert resolved.hosts == (*HOLDER_LAST, "w1", "a-1", "a-2", "b-1", "b-2", "away")
+    assert (resolved.groups, resolved.skipped) == ((("b-2",), ("b-1", "a-2")), ("away",))
+    assert resolve(UpgradeArguments("v1.37.0"), coordinator).skipped == ()
+    with pytest.raises(InvalidInput, match="cp1"):
+        resolve(UpgradeArguments("v1.37.0", groups=(("cp1",),)), coordinator)

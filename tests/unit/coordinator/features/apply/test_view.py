@@ -1,0 +1,329 @@
+"""`kfctl config view` prints every setting and no secret, and applying its output changes nothing."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from kfctl.actions.validate import validate
+from kubefort.config import addon_files, fields, kubectl_yaml, loader
+from kubefort.errors import InvalidInput
+from kubefort.model import host_files
+from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
+from kubefort.model.operation import ApplyArguments, ConfigureArguments
+from kubefort.model.status import Facts
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.planner import Steps
+from kubefort_coordinator.core.operations import stored_files
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.features.addons import content
+from kubefort_coordinator.features.apply import planner, view
+
+SECRET = "hunter2"
+KEY = """-----BEGIN PUBLIC KEY-----
+MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEO2KVBjY2nT0Pe54ayrx6IC9oisIF
+0Z3zYleUqlnLCBkLlcATIrux3wodtH95vO4v+fu2G3rFrhoUP443kl+PrQ==
+-----END PUBLIC KEY-----
+"""
+ETCD_CA = {"etcd": {"certFile": "/root/etcd-ca.crt", "keyFile": "/root/etcd-ca.key"}}
+API_SERVER = {
+    "runMode": "static-pod",
+    "extraArgs": {
+        "audit-log-maxage": "30",
+        "api-audiences": ["on", "1e3"],
+        "feature-gates": "AllAlpha=false,AllBeta=true",
+        "oidc-issuer-url": f"https://me:{SECRET}@login.example.org",
+        "oidc-client-id": "kubernetes",
+    },
+    "extraEnvs": {"ANY": SECRET},
+    "extraVolumes": [
+        {
+            "name": "audit",
+            "hostPath": "/var/log/audit",
+            "mountPath": "/var/log/audit",
+            "readOnly": False,
+            "pathType": "Directory",
+        }
+    ],
+    "patch": {"spec": {"containers": [{"name": "kube-apiserver", "env": [{"name": "A", "value": SECRET}]}]}},
+}
+
+SAMPLES: dict[str, Any] = {
+    # A value other than the default for each setting, as in cluster.yaml. Put SECRET wherever a secret can be.
+    "kubernetesVersion": "v1.35.6",
+    "name": "no",
+    "domain": "example.internal",
+    "endpoint": "api.example.org:443",
+    "vip": {
+        "address": "10.0.0.100",
+        "interface": "eth1",
+        "vrid": 7,
+        "intervalMs": 500,
+        "transport": "multicast",
+        "mode": "bgp",
+    },
+    "loadBalancer": "nginx",
+    "loadBalancerPort": 9443,
+    "failover": {"moveAfterSeconds": 7, "resetAfterSeconds": 70},
+    "podSubnets": ["10.32.0.0/16"],
+    "nodeCidrMaskSize": {"ipv4": 25, "ipv6": 112},
+    "serviceSubnets": ["10.64.0.0/20"],
+    "podNetwork": "external",
+    "podNetworkManifests": ["secret.yaml"],
+    "containerRuntime": {"source": "host"},
+    "keyAlgorithm": "RSA-2048",
+    "encryptionAtRest": False,
+    "certSans": ["api.example.org"],
+    "components": {"kube-apiserver": API_SERVER, "etcd": {"runMode": "systemd"}, "haproxy": {"runMode": "docker"}},
+    "etcdSnapshots": {
+        "intervalHours": 0,
+        "retention": 3,
+        "s3": {"bucket": "backups", "endpoint": "https://s3.example.org", "region": "eu", "prefix": "a/"},
+        "recipients": ["age1cuz8q830jtpdcc86tyc242vg2e2xa9z26hwg0l2c7pm85fp2y4kqvvx0j9"],
+    },
+    "rebootSchedule": {
+        "windows": ["Sat 02:00-05:00"],
+        "update": True,
+        "maxUnavailable": "25%",
+        "deleteEmptydirData": True,
+        "rebootTimeoutMinutes": 7,
+    },
+    "certificateAuthorities": ETCD_CA,
+    "externalEtcd": ["https://10.0.0.21:2379"],
+    "store": "etcd",
+    "deadHostSeconds": 5,
+    "files": [
+        {"path": "/etc/a", "source": "password", "components": ["kubelet"], "allHosts": True},
+        {"path": "/etc/b", "content": f"{SECRET}\n", "mode": "0644"},
+        {"path": "/etc/c", "content": ""},
+    ],
+    "registries": {
+        "registry.example.org": {"username": "me", "passwordFile": "password", "caFile": "ca.crt"},
+        "docker.io": {"mirrors": ["https://mirror.example.org"], "insecureSkipVerify": True, "plainHttp": True},
+    },
+    "proxy": {
+        "httpProxy": "http://proxy.example.org:3128",
+        "httpsProxy": "http://proxy.example.org:3128",
+        "noProxy": [".example.org"],
+        "username": "me",
+        "passwordFile": "password",
+    },
+    "kubelet": {"maxPods": 200, "shutdownGracePeriod": None, "staticPodURLHeader": {"X-Who": [SECRET]}},
+    "kubeletServingCertificates": "signed",
+    "kubeProxy": {"mode": "nftables"},
+    "dns": "none",
+    "etcdCertSans": ["etcd.example.org"],
+    "trustedKeys": [KEY],
+    "profile": "cis",
+    "profiling": True,
+    "addons": [
+        {"name": "a", "manifests": ["secret.yaml"], "namespace": "a", "wait": False, "timeoutSeconds": 7},
+        {"name": "local", "chart": {"path": "chart.tgz"}, "images": ["example.org/web:1"]},
+        {
+            "name": "b",
+            "chart": {"repository": "https://charts.example.org", "name": "web", "version": "1.2.3"},
+            "values": {"any": SECRET},
+            "valuesFiles": ["secret.yaml"],
+        },
+    ],
+    "serviceLoadBalancer": {
+        "addresses": ["10.0.0.200-10.0.0.220"],
+        "vrid": 7,
+        "interface": "eth1",
+        "loadBalancerClass": "example.org/own",
+        "requireClass": True,
+        "nodeGraceSeconds": 7,
+        "pools": [
+            {"name": "routed", "addresses": ["198.51.100.0/28"], "mode": "bgp", "autoAssign": False},
+            {"name": "office", "addresses": ["10.0.9.0/28"], "interface": "eth2"},
+        ],
+    },
+    "controlPlaneWorkloads": True,
+    "fencing": {"enabled": True, "maxMissing": 2},
+    "bgp": {
+        "localAS": 65010,
+        "peers": [
+            {"address": "10.0.0.253", "as": 65001, "localAS": 65011, "hosts": ["cp1"], "passwordFile": "password"},
+            {"address": "10.0.0.254", "as": 65002, "hostSelector": {"example.org/auth": "true"}, "bfd": True},
+        ],
+        "bfd": {"intervalMs": 70, "multiplier": 7},
+        "communities": ["10:20"],
+        "announcePodRanges": True,
+        "acceptRoutes": True,
+    },
+}
+NEEDS: dict[str, dict[str, Any]] = {
+    "vip": {"bgp": SAMPLES["bgp"]},
+    "serviceLoadBalancer": {"bgp": SAMPLES["bgp"]},
+    "podNetworkManifests": {"podNetwork": "manifest"},
+    "externalEtcd": {"certificateAuthorities": ETCD_CA},
+}
+"""Setting → the other settings that its sample requires."""
+
+HOSTS: list[dict[str, Any]] = [
+    {
+        "name": "cp1",
+        "role": "control-plane",
+        "address": "10.0.0.1",
+        "runModes": {"kube-scheduler": "docker"},
+        "bmc": {"address": "redfish://10.9.0.1", "username": "me", "passwordFile": "password", "caFile": "password"},
+    },
+    {
+        "name": "w1",
+        "role": "worker",
+        "address": "10.0.0.2",
+        "labels": {"example.org/auth": "true", "size": "010"},
+        "taints": [{"key": "dedicated", "effect": "NoSchedule", "value": "yes"}],
+        "runModes": {"kube-proxy": "systemd"},
+        "kubelet": {"maxPods": 50},
+        "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},
+        "bmc": {
+            "address": "redfish://10.9.0.2",
+            "username": "me",
+            "passwordFile": "password",
+            "certificateSHA256": "12" * 32,
+            "requireUUID": False,
+        },
+    },
+]
+KEYS = {each.name: each.encode_name for each in msgspec.structs.fields(Cluster)}
+
+
+@pytest.fixture
+def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
+    (tmp_path / "state").mkdir()
+    found = Coordinator(tmp_path / "state")
+    found.pki.ensure_fleet_ca()
+    found.pki.ensure_cluster_keys("ECDSA-P256")
+    yield found
+    found.close()
+
+
+def stored_hosts(coordinator: Coordinator) -> tuple[HostEntry, ...]:
+    stored = {"password": coordinator.pki.store_file(SECRET.encode())}
+    return host_files.with_stored_bmcs(msgspec.convert(HOSTS, tuple[HostEntry, ...]), stored)
+
+
+def create(coordinator: Coordinator, **settings: Any) -> Cluster:
+    """Record the cluster that `kfctl init` makes of these settings. No file that they name exists afterwards."""
+    text = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "hosts": HOSTS, **settings})
+    file, _ = loader.parse(text.encode(), "cluster.yaml")
+    cluster, manifest = file.cluster("v1.36.2"), coordinator.directory / "secret.yaml"
+    manifest.write_text(json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": SECRET}}))
+    manifest.with_name("chart.tgz").write_bytes(gzip.compress(SECRET.encode()))
+    stored = {name: coordinator.pki.store_file(e) for name, e in addon_files.read(cluster, manifest.parent).items()}
+    manifest.unlink()
+    manifest.with_name("chart.tgz").unlink()
+    cluster = host_files.with_sources(cluster, lambda _: coordinator.pki.store_file(SECRET.encode()))
+    cluster = addon_files.with_stored(cluster, stored)
+    derived = f"{cluster.vip.address if cluster.vip else '10.0.0.1'}:{8443 if 'loadBalancer' in settings else 6443}"
+    recorded = msgspec.structs.replace(cluster, endpoint=cluster.endpoint or derived)
+    coordinator.records.put_cluster(ClusterRecord(recorded, "cp1", bootstrapped=True))
+    for number, each in enumerate(stored_hosts(coordinator)):
+        host = HostRecord(each.name, each.role, each.address, Facts(each.name, "m", each.address), number, "node")
+        own = {"labels": each.labels, "taints": each.taints, "run_modes": each.run_modes, "kubelet": each.own_kubelet}
+        coordinator.records.put_host(msgspec.structs.replace(host, joined=True, bmc=each.bmc, **own))
+    for addon in cluster.all_addons:
+        record = content.record_of(coordinator, addon)
+        coordinator.records.put_addon(msgspec.structs.replace(record, applied=content.digest(addon), ready=True))
+    return cluster
+
+
+def plan(coordinator: Coordinator, data: object) -> Steps:
+    return planner.plan(ApplyArguments("view.yaml", kubectl_yaml.dump(data).encode()), coordinator)
+
+
+def test_every_nested_field_has_a_sample() -> None:
+    def changed(value: object) -> Iterator[tuple[type, str]]:
+        if isinstance(value, msgspec.Struct):
+            yield from ((type(value), key) for key in msgspec.to_builtins(value))  # it omits the defaults
+            value = msgspec.structs.astuple(value)
+        for each in value.values() if isinstance(value, dict) else value if isinstance(value, tuple) else ():
+            yield from changed(each)
+
+    data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **SAMPLES, "hosts": HOSTS}
+    kinds = [each.cls for _, each in fields.objects(msgspec.inspect.type_info(loader.ClusterFile))]
+    declared = {(kind, each.encode_name) for kind in kinds for each in msgspec.structs.fields(kind)}
+    assert declared - {*changed(msgspec.convert(data, loader.ClusterFile))} == set(), "add these to SAMPLES or HOSTS"
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+async def test_the_view_has_the_setting_and_changes_nothing(
+    coordinator: Coordinator, tmp_path: Path, name: str
+) -> None:
+    key = KEYS[name]
+    assert key in SAMPLES, f"add a value of {key} to SAMPLES"
+    cluster = create(coordinator, **{key: SAMPLES[key]}, **NEEDS.get(key, {}))
+    assert getattr(cluster, name) != getattr(loader.ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"), name)
+
+    data, path = view.of_cluster(coordinator), tmp_path / "view.yaml"
+    path.write_text(kubectl_yaml.dump(data))
+    assert SECRET not in path.read_text()
+    await validate(path, None)
+    file = view.with_secrets(loader.load(path)[0], coordinator)
+    assert (file.cluster(), file.hosts) == (cluster, stored_hosts(coordinator))
+    steps = plan(coordinator, data)
+    assert (steps.operations, steps.differences) == ((), ())
+
+
+async def test_the_view_leaves_out_what_an_upgrade_dropped(coordinator: Coordinator, tmp_path: Path) -> None:
+    gates: dict[str, object] = {"featureGates": {"CSIMigration": True}}
+    flags = ComponentSettings(extra_args={"insecure-port": "0", "v": "2"})
+    create(coordinator)
+    cluster = coordinator.records.require_cluster().cluster
+    cluster = msgspec.structs.replace(cluster, kubelet=gates, components={"kube-apiserver": flags})
+    coordinator.publisher.update_cluster(cluster=cluster)
+    coordinator.publisher.update_host(HOSTS[0]["name"], kubelet=HostKubelet(gates))
+
+    data, path = view.of_cluster(coordinator), tmp_path / "view.yaml"
+    path.write_text(kubectl_yaml.dump(data))
+    await validate(path, None)
+    assert plan(coordinator, data).operations == ()
+    ((_, step),) = plan(coordinator, data | {"profiling": not cluster.profiling}).operations
+    assert isinstance(step, ConfigureArguments)
+    assert step.components["kube-apiserver"].extra_args == {"v": "2"}
+    assert [kind for kind, _ in plan(coordinator, data | {"vip": {"address": "10.0.0.9"}}).operations] == [
+        "load-balancer"
+    ]
+
+
+def test_ordinary_values_are_shown_next_to_references(coordinator: Coordinator) -> None:
+    create(coordinator, components=SAMPLES["components"])
+    shown = view.of_cluster(coordinator)["components"]["kube-apiserver"]["extraArgs"]
+    assert [name for name, value in shown.items() if host_files.is_stored(str(value))] == ["oidc-issuer-url"]
+
+
+def test_an_edited_view_keeps_its_secrets_and_the_plan_hides_them(coordinator: Coordinator) -> None:
+    url = f"https://me:{SECRET}@login.example.org"
+    flags = {"oidc-issuer-url": url, "oidc-client-id": "kubernetes"}
+    create(coordinator, components={"kube-apiserver": {"extraArgs": flags, "extraEnvs": {"OLD": SECRET}}})
+    data = view.of_cluster(coordinator)
+    settings = data["components"]["kube-apiserver"]
+    settings["extraArgs"]["v"], settings["extraEnvs"] = "4", {"NEW": settings["extraEnvs"]["OLD"]}
+    steps = plan(coordinator, data)
+    ((_, step),) = steps.operations
+    assert isinstance(step, ConfigureArguments)
+    changed = step.components["kube-apiserver"]
+    assert (changed.extra_args, changed.extra_envs) == ({**flags, "v": "4"}, {"NEW": SECRET})
+    assert len(steps.differences) == 2
+    assert SECRET not in "".join(steps.differences)
+
+
+@pytest.mark.parametrize("key", ["components", "files", "registries", "proxy", "kubelet", "addons"])
+def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator, tmp_path: Path, key: str) -> None:
+    (tmp_path / "other").mkdir()
+    other = Coordinator(tmp_path / "other")
+    other.pki.ensure_cluster_keys("ECDSA-P256")
+    create(other, **{key: SAMPLES[key]})
+    foreign = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", key: view.of_cluster(other)[key]}
+    other.close()
+    create(coordinator, **{key: SAMPLES[key]})
+    with pytest.raises(InvalidInput, match=f"^{key}.*: unknown reference stored:"):
+        plan(coordinator, foreign)
+    with pytest.raises(InvalidInput, match="stored:"):  # as `kfctl init` does
+        stored_files.require(coordinator, loader.parse(json.dumps(foreign).encode(), "f")[0].cluster("v1.36.2"))

@@ -1,0 +1,82 @@
+"""Which pods of a dead host leave their Services, and on what evidence."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from kubefort.model.health import Life
+from kubefort_coordinator.features.host_failure.dead_hosts import blocker, is_agreed
+from kubefort_coordinator.features.host_failure.endpoints import removable
+from kubefort_coordinator.features.host_failure.witnesses import Statement
+from kubefort_coordinator.features.host_failure.witnesses import Testimony as Found
+
+
+def pod(*volumes: str, ready: str = "True") -> dict[str, Any]:
+    return {
+        "metadata": {"namespace": "shop", "name": "web-dead"},
+        "spec": {"nodeName": "dead", "volumes": [{"name": "v", kind: {}} for kind in volumes]},
+        "status": {"conditions": [{"type": "Ready", "status": ready}]},
+    }
+
+
+def slice_of(service: str, *nodes: str, family: str = "IPv4", namespace: str = "shop") -> dict[str, Any]:
+    """The pod on the node "unready" is not ready."""
+    endpoints = [
+        {"targetRef": {"name": f"web-{node}"}, "nodeName": node, "conditions": {"ready": node != "unready"}}
+        for node in nodes
+    ]
+    metadata = {"namespace": namespace, "labels": {"kubernetes.io/service-name": service}}
+    return {"metadata": metadata, "addressType": family, "endpoints": endpoints}
+
+
+@pytest.mark.parametrize(
+    ("slices", "is_removed"),
+    [
+        ([slice_of("web", "dead", "live")], True),
+        ([slice_of("web", "dead"), slice_of("web", "live")], True),
+        ([], False),
+        ([slice_of("web", "live")], False),
+        ([slice_of("web", "dead")], False),
+        ([slice_of("web", "dead", "unready")], False),
+        ([slice_of("web", "dead", "silent")], False),
+        ([slice_of("web", "dead", "live"), slice_of("primary", "dead")], False),
+        ([slice_of("web", "dead"), slice_of("web", "live", family="IPv6")], False),
+        ([slice_of("web", "dead"), slice_of("web", "live", namespace="other")], False),
+    ],
+)
+def test_a_pod_leaves_only_if_each_of_its_services_keeps_an_endpoint(slices: list[Any], is_removed: bool) -> None:
+    assert bool(removable([pod()], slices, {"dead", "silent"})) == is_removed
+
+
+@pytest.mark.parametrize(
+    ("found", "is_removed"),
+    [
+        (pod("configMap", "emptyDir", "projected"), True),
+        *((pod("secret", kind), False) for kind in ("persistentVolumeClaim", "ephemeral", "iscsi", "future")),
+        (pod(ready="False"), False),
+    ],
+)
+def test_a_pod_with_a_persistent_volume_stays(found: Any, is_removed: bool) -> None:
+    assert bool(removable([found], [slice_of("web", "dead", "live")], {"dead"})) == is_removed
+
+
+@pytest.mark.parametrize(
+    ("hosts", "answering", "vanished", "acts"),
+    [(3, 2, 1, True), (5, 4, 1, True), (5, 3, 2, False), (4, 2, 1, False), (50, 45, 5, True), (5000, 4989, 11, False)],
+)
+def test_nothing_happens_in_an_outage_or_a_partition(hosts: int, answering: int, vanished: int, acts: bool) -> None:
+    assert (not blocker(hosts, answering, vanished)) == acts
+
+
+@pytest.mark.parametrize(
+    ("lives", "agreed"),
+    [
+        (("gone", "gone"), True),
+        (("gone", "gone", "unknown"), True),
+        (("gone", "gone", "alive"), False),
+        (("gone",), False),
+    ],
+)
+def test_several_witnesses_must_agree(lives: tuple[Life, ...], agreed: bool) -> None:
+    assert is_agreed(Found(tuple(Statement("w", life, "") for life in lives))) == agreed

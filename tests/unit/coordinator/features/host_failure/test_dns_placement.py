@@ -1,0 +1,128 @@
+"""Where CoreDNS runs, what of its owner's settings stays, and which workloads depend on one host."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from kubefort.model.health import Reason
+from kubefort_coordinator.core.clients.kubernetes.objects.coredns import missing_placement
+from kubefort_coordinator.features.health import single_points
+from kubefort_coordinator.features.host_failure import dns_placement
+from kubefort_coordinator.features.host_failure.dns_placement import Node
+
+SPREAD = missing_placement({})
+ROLE = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}
+
+
+def nodes(text: str) -> dict[str, Node]:
+    """Parse names such as "a1 b1-": the letter is the rack, "x" is none, and "-" closes the node."""
+    return {name[:2]: Node(name[0].strip("x"), True, "-" not in name) for name in text.split()}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "placed", "moved_from"),
+    [
+        ("x1", "x1 x1", ""),
+        ("x1 x2", "x1 x1", "x1"),
+        ("x1 x2-", "x1 x1", ""),
+        ("x1 x2 x3", "x1 x2", ""),
+        ("x1 x2", "x1 x2 x2", ""),
+        ("x1 x2 x3", "x1 x2 x2", "x2"),
+        ("a1 a2 b1", "a1 a2", "a1"),
+        ("a1 a2 b1-", "a1 a2", ""),
+        ("a1 a2 x1", "a1 a2", ""),
+        ("a1 b1 c1", "a1 b1", ""),
+    ],
+)
+def test_a_pod_moves_only_to_a_free_host_or_rack(cluster: str, placed: str, moved_from: str) -> None:
+    pods = {f"pod-{number}": node for number, node in enumerate(placed.split())}
+    assert pods.get(dns_placement.to_move(SPREAD, pods, nodes(cluster)), "") == moved_from
+    assert dns_placement.to_move({}, pods, nodes(cluster)) == "", "the owner has removed the anti-affinity"
+
+
+def required(operator: str) -> dict[str, Any]:
+    terms = [{"matchExpressions": [{"key": "dns", "operator": operator, "values": ["yes"]}]}]
+    return {
+        "affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
+    }
+
+
+@pytest.mark.parametrize(
+    ("pod", "taint", "suits", "is_open"),
+    [
+        ({}, None, True, True),
+        ({}, ROLE, False, False),
+        ({"tolerations": [ROLE]}, ROLE, True, True),
+        ({}, {"key": "node.kubernetes.io/disk-pressure", "effect": "NoSchedule"}, True, False),
+        ({"nodeSelector": {"dns": "no"}}, None, False, False),
+        (required("In"), None, True, True),
+        (required("NotIn"), None, False, False),
+    ],
+)
+def test_the_owners_placement_decides_which_nodes_count(pod: Any, taint: Any, suits: bool, is_open: bool) -> None:
+    node = {
+        "metadata": {"name": "n", "labels": {"dns": "yes"}},
+        "spec": {"taints": [taint] if taint else []},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+    }
+    assert dns_placement.node_of(node, pod) == Node("", suits, is_open)
+
+
+@pytest.mark.parametrize(
+    ("count", "ours", "size", "wanted"),
+    [
+        (2, None, 5, 2),
+        (2, None, 100, 7),
+        (7, 7, 20, 2),
+        (3, None, 100, 3),
+        (2, 7, 100, 2),
+        (0, None, 5, 0),
+        (2, 2, 5000, 64),
+    ],
+)
+def test_replicas_follow_the_cluster_until_the_owner_sets_them(count: int, ours: int, size: int, wanted: int) -> None:
+    annotations = {dns_placement.REPLICAS: str(ours)} if ours else {}
+    assert (
+        dns_placement.replicas({"metadata": {"annotations": annotations}, "spec": {"replicas": count}}, size) == wanted
+    )
+
+
+@pytest.mark.parametrize(
+    ("cluster", "wanted"), [("x1", False), ("x1 x2", False), ("x1 x2- x3-", True), ("x1- x2- x3-", False)]
+)
+def test_the_budget_blocks_no_drain_that_cannot_end(cluster: str, wanted: bool) -> None:
+    assert dns_placement.needs_budget(nodes(cluster)) == wanted
+
+
+def test_only_what_the_owner_has_not_set_is_completed() -> None:
+    assert [each.get("tolerationSeconds") for each in missing_placement({"tolerations": [ROLE]})["tolerations"]] == [
+        None,
+        30,
+    ]
+    assert missing_placement(SPREAD) == {}
+    assert missing_placement(required("In") | {"tolerations": [{"operator": "Exists"}]}) == {}
+
+
+def running(workload: str, node: str, kind: str = "ReplicaSet", revision: str = "abc") -> dict[str, Any]:
+    namespace, _, name = workload.partition("/")
+    owner = {"kind": kind, "name": f"{name}-{revision}" if kind == "ReplicaSet" else name, "controller": True}
+    return {
+        "metadata": {"namespace": namespace, "labels": {"pod-template-hash": revision}, "ownerReferences": [owner]},
+        "spec": {"nodeName": node},
+        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
+    }
+
+
+def test_doctor_lists_the_workloads_whose_pods_share_a_host() -> None:
+    pods = [
+        *(running("kube-system/coredns", "cp1") for _ in range(2)),
+        *(running("a/shared", "w1") for _ in range(3)),
+        *(running("a/db", "w2", "StatefulSet") for _ in range(2)),
+        *(running("a/batch", "w1", "Job") for _ in range(2)),
+        *(running("a/rolling", node, revision=node) for node in ("w1", "w1", "w2")),
+        running("a/single", "w1"),
+    ]
+    dns, others = single_points.problems(single_points.placed(pods))
+    assert (dns.reason, others.reason) == (Reason.DNS_ON_ONE_HOST, Reason.WORKLOAD_ON_ONE_HOST)
+    assert others.detail == "Deployment a/shared: 3 pods on w1; StatefulSet a/db: 2 pods on w2"
