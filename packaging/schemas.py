@@ -41,13 +41,15 @@ from kubefort_agent.reconcile.ledger import Entry
 from kubefort_agent.service.config import AgentConfig
 from kubefort_agent.service.pace import SavedPace
 from kubefort_agent.vip.sequence_store import _Saved
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, PLANNERS
+from kubefort_coordinator.core.operations.registry import operation_types, planners
 from kubefort_coordinator.core.state import records
 from kubefort_coordinator.core.state.records.documents import RoutesRecord
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.addons.records import AddonRecord
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
+from kubefort_coordinator.features.backups.records import SnapshotRecord
 from kubefort_coordinator.features.power.bmc.call import Request as BmcRequest
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.etcd_store import Change, Head
 
 from schema_compat import Schema, incompatibilities
@@ -79,8 +81,8 @@ DOCUMENTS: dict[str, Any] = {
     "wire/plan": Plan,
     "wire/audit-entry": AuditEntry,  # also in the store
     "files/operator-grant": Grant,
-    **{f"plans/{name}": planner.arguments for name, planner in PLANNERS.items()},
-    **{f"operations/{name}": kind.arguments for name, kind in OPERATION_TYPES.items()},
+    **{f"plans/{name}": planner.arguments for name, planner in planners(FEATURES).items()},
+    **{f"operations/{name}": kind.arguments for name, kind in operation_types(FEATURES).items()},
     "store/settings": records.Settings,
     "store/cluster": records.ClusterRecord,
     "store/fleet-ca": records.FleetCARecord,
@@ -95,7 +97,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/operation": records.OperationRecord,
     "store/phase": PhaseState,
     "store/addon": AddonRecord,
-    "store/snapshot": records.SnapshotRecord,
+    "store/snapshot": SnapshotRecord,
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,

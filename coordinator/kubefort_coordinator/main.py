@@ -11,6 +11,9 @@ import signal
 import sys
 from pathlib import Path
 
+from kubefort_coordinator.features.power.lost_quorum import local_power
+from kubefort_coordinator.features.registry import FEATURES
+
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
@@ -19,7 +22,6 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.overview import SnapshotOverview
-from kubefort.model.power import PowerReading
 from kubefort.model.restore import RestorePlan, RestoreRequest
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
@@ -34,8 +36,6 @@ from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_datab
 from kubefort_coordinator.features.backups import backup, backup_file, snapshots
 from kubefort_coordinator.features.etcd_repair import etcd_status
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
-from kubefort_coordinator.features.power import guards as power_guards
-from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 
@@ -171,21 +171,6 @@ async def local_etcd_status(state_dir: Path) -> EtcdStatus:
     return EtcdStatus(tuple(msgspec.structs.replace(each, unknown=False) for each in members))
 
 
-async def local_power(state_dir: Path, name: str, *, on: bool, force: bool) -> PowerReading:
-    """Return what a host's BMC reports, and then power the host on if `on` is set. Uses a copy of the state."""
-    with (
-        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
-        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
-    ):
-        host = coordinator.records.require_host(name)
-        if not on:
-            return await power_guards.require_reading(coordinator, host, "status")
-        if host.power.fence and not host.power.fence.pods_gone and not force:
-            raise power_guards.still_fencing(name, "its pods cannot be listed without a leader")
-        with audit.local_command(state_dir, "PowerOn", host=name):
-            return await power.switch(coordinator, host, on=True)
-
-
 def _read_secret() -> str:
     secret = sys.stdin.readline().rstrip("\n")
     if not secret:
@@ -232,7 +217,9 @@ async def run(
     election = LeaderElection(
         state_dir,
         listen,
-        lambda store: Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port),
+        lambda store: Coordinator(
+            state_dir, store, features=FEATURES, enrolment_port=enrolment_port, fleet_port=fleet_port
+        ),
     )
     work, heartbeat = asyncio.create_task(election.run()), asyncio.create_task(watchdog(election.summary))
     metrics = None if metrics_port is None else asyncio.create_task(Endpoint(election, metrics_port).run())

@@ -34,6 +34,7 @@ from kubefort.model.spec import Artifact
 from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.system.paths import FLEET_PORT
+from kubefort_coordinator.features.registry import FEATURES
 
 PER_PROCESS = 10
 
@@ -105,7 +106,7 @@ def _add_artifacts(state: Path, size: int) -> None:
     from tests.support.coordinator.fakes import bundle
 
     artifacts = []
-    with contextlib.closing(Coordinator(state)) as coordinator:
+    with contextlib.closing(Coordinator(state, features=FEATURES)) as coordinator:
         for version in ("v1.36.8", "v1.36.9"):
             content = os.urandom(size // 2)
             coordinator.bundles.add(bundle(state.parent / version, version, etcdutl=content))

@@ -16,11 +16,11 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Event, Facts, NodeStatus
 from kubefort.model.vip import VipStatus
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, PLANNERS
 from msgspec import inspect
 
 from tests.fuzz import parsers
 from tests.fuzz.inputs import FLOATS, INTEGERS, TEXTS, TOKENS, Inputs
+from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
 
 METHODS: list[Any] = [
     method

@@ -33,6 +33,7 @@ from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, S
 from kubefort_coordinator.features.certificates import old_keys, rotate
 from kubefort_coordinator.features.certificates import rotate_workloads as readers
 from kubefort_coordinator.features.certificates.rotate import CompleteRotation, RecordKeyStep
+from kubefort_coordinator.features.registry import FEATURES
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
 from tests.support.parity import sample
@@ -67,7 +68,7 @@ class ControlPlane:
     def __init__(self, directory: Path) -> None:
         self.directory, self.root = directory, directory / "host"
         (self.root / "tmp").mkdir(parents=True)
-        self.coordinator = Coordinator(directory / "coordinator")
+        self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
         records = self.coordinator.records
         records.put_settings(Settings(ADDRESS))
         self.coordinator.pki.ensure_cluster_keys("ECDSA-P256")

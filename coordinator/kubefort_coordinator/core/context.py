@@ -2,33 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from kubefort.kubeadm.addresses import host_port
-from kubefort.model import connectivity
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import StoreKind, VirtualIP
-from kubefort.model.health import HostHealth, Life, Problem
-from kubefort.model.power import Bmc, PowerReading
-from kubefort.model.power_refusal import Refusal
-from kubefort.model.spec import Upgrade
-from kubefort.model.status import Check
+from kubefort.model.cluster import StoreKind
 from kubefort.system import files
 from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FLEET_PORT
-from kubefort.v1.fleet_pb2 import ProbeHost
+
 from kubefort_coordinator.core.agents.budgets import HostBudgets
 from kubefort_coordinator.core.agents.connectivity_results import ConnectivityResults
-from kubefort_coordinator.core.agents.log_relay import LogRelay
 from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.agents.pacing import Pacing
-from kubefort_coordinator.core.agents.remote_checks import RemoteChecks
+from kubefort_coordinator.core.agents.questions import Questions
 from kubefort_coordinator.core.agents.sessions import AgentSessions
 from kubefort_coordinator.core.agents.shutdown_orders import ShutdownOrders
-from kubefort_coordinator.core.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.artifacts.downloads import DownloadQueue
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
@@ -40,7 +31,7 @@ from kubefort_coordinator.core.desired.hosts import HostQueries
 from kubefort_coordinator.core.desired.publisher import Publisher
 from kubefort_coordinator.core.desired.route_feed import RouteFeed
 from kubefort_coordinator.core.desired.routes import PodRoutes
-from kubefort_coordinator.core.desired.terms import Fencing
+from kubefort_coordinator.core.desired.terms import Terms
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.pki.tokens import Tokens
 from kubefort_coordinator.core.state.audit import AuditLog
@@ -51,18 +42,18 @@ from kubefort_coordinator.core.state.store.migrations import is_outdated, migrat
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.core.util.timers import Activity, Timers
-from kubefort_coordinator.features.addons.memory import CoreObjects
-from kubefort_coordinator.features.power.memory import Absence
-from kubefort_coordinator.features.self_upgrade.packages import Packages
-from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
+
+if TYPE_CHECKING:
+    from kubefort_coordinator.core.feature import Feature
+
+T = TypeVar("T")
 
 
 class Coordinator:
     """The components of one coordinator process.
 
     `store` is the etcd store, or None for a SQLite file in `directory`. `changed` is notified of every change to a
-    record or an agent's status. `moves` is set when the state must migrate to the other kind of store, and `resigns`
-    when another coordinator should lead.
+    record or an agent's status. It has nothing of a feature: see `memory`.
     """
 
     def __init__(
@@ -70,18 +61,18 @@ class Coordinator:
         directory: Path,
         store: Store | None = None,
         *,
+        features: Sequence[Feature] = (),
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
         enrolment_port: int = ENROLMENT_PORT,
         fleet_port: int = FLEET_PORT,
     ) -> None:
-        self.directory = directory
+        self.directory, self.features = directory, features
+        self._memory: dict[type, Any] = {}
         self.clock, self.monotonic = clock, monotonic
         self.enrolment_port, self.fleet_port = enrolment_port, fleet_port
         self.changed = Notifier()
         self.store_kind: StoreKind = "sqlite" if store is None else "etcd"
-        self.moves, self.resigns = asyncio.Event(), asyncio.Event()
-        self.store_wait = ""  # see controllers/replicas.py
         self.requests = Activity(lambda: self.monotonic())  # of operators and joining hosts
 
         # The lambdas look the clocks up on each call, so that replacing one here reaches those components too.
@@ -94,7 +85,6 @@ class Coordinator:
         self.audit = AuditLog(self.records.store, directory)
         self.pki = Pki(directory, self.records.fleet_ca)
         self.bundles = Bundles(directory / "bundles")
-        self.packages = Packages(directory / "packages")
         self.uploads = Uploads(directory / UPLOADS)
         self.tokens = Tokens(self.records, clock)
 
@@ -102,37 +92,27 @@ class Coordinator:
         self.credentials = Credentials(self.records, self.pki, lambda: self.clock())
         self.publisher = Publisher(self.records, self.bundles, self.pki)
         self.routes = RouteFeed(self.records, PodRoutes(self.records))
-        self.fencing = Fencing(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
+        self.terms = Terms(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
         self._api_connections = Connections()
         self.node_sample = NodeSample()
-        self.services = ServiceProgress()
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)
-        self.absences: dict[str, Absence] = {}  # by missing host; see cluster/unattended
-        self.fence_refusals: dict[str, Refusal] = {}  # by missing host; see controllers/power.py
         self.downloads = DownloadQueue()
-        self.addon_drift: dict[str, Problem] = {}  # by add-on, from the last check
-        self.core = CoreObjects()
-        self.api_problems: Sequence[Problem] = ()  # see controllers/applications.py
-        self.pressured_nodes: set[str] = set()  # see controllers/deleted_nodes.py
         self.connectivity = ConnectivityResults()
-        self.power_readings: dict[str, tuple[Bmc, PowerReading]] = {}  # by host; see cluster/power.py
-        self.bmc_locks: defaultdict[tuple[str, int], asyncio.Lock] = defaultdict(asyncio.Lock)
-        self.bmc_reads = asyncio.Semaphore(16)  # each is a process of about 40 MB
-        self.logs = LogRelay(self.publisher.notifier)
-        self.holds = TrafficPauses(self.publisher.notifier)
-        self.remote_checks: RemoteChecks[Upgrade | VirtualIP | Bgp, tuple[Check, ...]] = RemoteChecks(
-            self.publisher.notifier
-        )
-        self.health_checks: RemoteChecks[None, HostHealth] = RemoteChecks(self.publisher.notifier)
-        self.pod_checks: RemoteChecks[connectivity.Request, connectivity.Answer] = RemoteChecks(self.publisher.notifier)
-        self.probes: RemoteChecks[ProbeHost, tuple[Life, str]] = RemoteChecks(self.publisher.notifier)
-        self.key_requests: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(
-            self.publisher.notifier
-        )
+        self.questions = Questions(self.publisher.notifier)
         self.shutdown = ShutdownOrders(self._wake_all, lambda: self.monotonic())
+
+    def memory(self, kind: type[T]) -> T:
+        """Return this coordinator's one instance of a feature's class, created on first use. A restart loses it."""
+        if kind not in self._memory:
+            self._memory[kind] = kind()
+        return cast(T, self._memory[kind])
+
+    def forget(self, kind: type) -> None:
+        """Start again with a new instance of `memory(kind)`."""
+        self._memory.pop(kind, None)
 
     def _wake_all(self) -> None:
         self.changed.notify()

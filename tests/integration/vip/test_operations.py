@@ -22,9 +22,10 @@ from kubefort_agent.reconcile.vipwatch import VipWatch
 from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.features.registry import FEATURES
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
 from tests.support.netns.traffic import serve, traffic
 
@@ -36,7 +37,7 @@ class VipCluster:
 
     def __init__(self, lab: Lab, directory: Path, *, keys: bool) -> None:
         self.lab, self.directory = lab, directory
-        self.coordinator = Coordinator(directory / "coordinator")
+        self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
         records = self.coordinator.records
         records.put_settings(Settings("10.99.0.1"))
         record = ClusterRecord(Cluster("v1.36.2", vip=VIRTUAL), "cp1", bootstrapped=True)
@@ -95,7 +96,7 @@ class VipCluster:
         for host in self.hosts.values():
             host.start()
         await asyncio.to_thread(self.lab.wait_holder, 1)
-        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES)
         self.tasks = [asyncio.create_task(self.agents()), asyncio.create_task(self.runner.run())]
         while any(self.coordinator.sessions.session(name).status is None for name in self.hosts):
             await asyncio.sleep(0.05)

@@ -21,11 +21,12 @@ from kubefort.system import files, process
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations import registry
 from kubefort_coordinator.core.state.records import ClusterRecord
 from kubefort_coordinator.features.addons import drift
+from kubefort_coordinator.features.registry import FEATURES
 
 from tests.lab.artifacts import CURRENT
+from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
 from tests.support.parity.api_server import ApiServer
 
 Object = dict[str, Any]
@@ -74,7 +75,7 @@ class Site:
         content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "addons": addons}).encode()
         read = addon_files.read(loader.parse(content, "cluster.yaml")[0], self.directory)
         stored = {name: self.coordinator.pki.store_file(each, dry_run) for name, each in read.items()}
-        request = (registry.PLANNERS["apply"], ApplyArguments("cluster.yaml", content, stored, **flags))
+        request = (PLANNERS["apply"], ApplyArguments("cluster.yaml", content, stored, **flags))
         await drift.refresh(self.coordinator)
         if dry_run:
             return await planner.preview(*request, self.runner, self.coordinator)
@@ -130,13 +131,13 @@ class Site:
 @contextlib.asynccontextmanager
 async def site_of(server: ApiServer, directory: Path, helm: Path, namespace: str) -> AsyncIterator[Site]:
     files.make_directory(directory / "coordinator")
-    coordinator = Coordinator(directory / "coordinator")
+    coordinator = Coordinator(directory / "coordinator", features=FEATURES)
     ca = CertificateAuthority(server.ca.certificate.decode(), server.ca.pair.key.decode())
     coordinator.pki.ensure_cluster_keys("ECDSA-P256", {"kubernetes": ca})
     cluster = Cluster(CURRENT, endpoint="api.example:8443", pod_network="external")
     coordinator.records.put_cluster(ClusterRecord(cluster=cluster, first="cp-1", bootstrapped=True))
     coordinator.kubernetes = lambda *hosts: server.client_of("kubefort", "system:masters")  # type: ignore[method-assign]
-    runner = Runner(coordinator, registry.OPERATION_TYPES, registry.interruption)
+    runner = Runner(coordinator, OPERATION_TYPES)
     site = Site(coordinator, runner, server, directory, helm, namespace)
     site.write_bundle({})
     task = asyncio.create_task(runner.run())

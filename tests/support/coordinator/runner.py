@@ -14,7 +14,9 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
+from kubefort_coordinator.features.registry import FEATURES
+
+from tests.support.coordinator.kinds import OPERATION_TYPES
 
 
 class Arguments(Document, frozen=True):
@@ -37,7 +39,7 @@ class Bench:
         self.open()
 
     def open(self) -> None:
-        self.coordinator = Coordinator(self.directory, monotonic=lambda: self.now)
+        self.coordinator = Coordinator(self.directory, monotonic=lambda: self.now, features=FEATURES)
         bench = self
 
         @dataclass(frozen=True)
@@ -60,10 +62,11 @@ class Bench:
                 lambda arguments: f"Try {', '.join(arguments.hosts)}",
                 lambda arguments: arguments.hosts,
                 lambda arguments, _: tuple(Fake(host) for host in arguments.hosts),
+                real.needs,
             )
-            for name in OPERATION_TYPES
+            for name, real in OPERATION_TYPES.items()
         }
-        self.runner = Runner(self.coordinator, table, interruption)
+        self.runner = Runner(self.coordinator, table)
         self.task = asyncio.create_task(self.runner.run())
 
     async def close(self) -> None:

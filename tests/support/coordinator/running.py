@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,8 @@ from kubefort.model.status import Event
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.transport.limits import Limits
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.world import LONG, Host, World
@@ -78,9 +80,11 @@ async def events(running: Running) -> list[Event]:
 
 
 @contextlib.asynccontextmanager
-async def serving(directory: Path, limits: Limits | None = None) -> AsyncIterator[Running]:
+async def serving(
+    directory: Path, limits: Limits | None = None, features: Sequence[Feature] = FEATURES
+) -> AsyncIterator[Running]:
     """Run a coordinator that has a bundle but no hosts."""
-    world, fakes = World(directory), Fakes()
+    world, fakes = World(directory, features), Fakes()
     world.patch, world.limits = fakes.install, limits or Limits()
     await world.start()
     try:

@@ -11,6 +11,7 @@ from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.status import Facts, NodeStatus, ServiceAddressStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.features.registry import FEATURES
 from msgspec.structs import replace
 
 POOL = ServiceLoadBalancer(("192.0.2.200-192.0.2.203",))
@@ -24,7 +25,7 @@ def case(name: str) -> list[dict[str, Any]]:
 
 def with_pool(directory: Path) -> Coordinator:
     """Return a coordinator to which all NODES are connected."""
-    coordinator = Coordinator(directory)
+    coordinator = Coordinator(directory, features=FEATURES)
     coordinator.pki.ensure_fleet_ca()
     coordinator.pki.ensure_service_key(1)
     coordinator.records.put_settings(Settings(NODES["cp1"]))

@@ -16,9 +16,10 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.features.registry import FEATURES
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.vip.status import ACTIVE, BACKUP
 
 HOSTS = ("cp1", "cp2", "cp3")
@@ -30,7 +31,9 @@ class Fleet:
     def __init__(self, directory: Path, *, keys: bool = True, vip: bool = True) -> None:
         self.now = 1_800_000_000.0
         self.passed = 0.0
-        self.coordinator = Coordinator(directory, clock=lambda: self.now, monotonic=lambda: self.passed)
+        self.coordinator = Coordinator(
+            directory, clock=lambda: self.now, monotonic=lambda: self.passed, features=FEATURES
+        )
         records = self.coordinator.records
         records.put_settings(Settings("192.0.2.1"))
         self.coordinator.pki.ensure_vip_key(1)
@@ -53,7 +56,7 @@ class Fleet:
         self.deaf: set[str] = set()
         self.sick: set[str] = set()
         self.history: list[tuple[str, tuple[int, ...], int | None, str]] = []
-        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES)
         self.tasks = [asyncio.create_task(self.runner.run()), asyncio.create_task(self.apply_specs())]
 
     async def close(self) -> None:

@@ -9,7 +9,7 @@ import os
 import socket
 import sqlite3
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -36,7 +36,9 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.util import background
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
 
 LONG = 120.0
@@ -285,8 +287,8 @@ class World:
     exception completes operations: it uncordons their nodes when they stop.
     """
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, features: Sequence[Feature] = FEATURES) -> None:
+        self.directory, self.features = directory, features
         self.limits = Limits()
         self.patch: Callable[[Coordinator], None] = lambda coordinator: None
         key = identity.new_key()
@@ -303,7 +305,10 @@ class World:
 
     async def start(self) -> None:
         self.coordinator = Coordinator(
-            self.directory / "state", enrolment_port=self.enrolment_port, fleet_port=self.fleet_port
+            self.directory / "state",
+            enrolment_port=self.enrolment_port,
+            fleet_port=self.fleet_port,
+            features=self.features,
         )
         self.patch(self.coordinator)
         self.server = Server(self.coordinator, self.limits)

@@ -20,6 +20,8 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from kubefort_coordinator.features.registry import FEATURES
+
 
 async def _serve(work: Coroutine[Any, Any, None], answer: Callable[[str], object]) -> None:
     """Run `work` until SIGTERM or the end of the input, and raise its error if it fails."""
@@ -51,7 +53,7 @@ async def coordinator(directory: Path) -> None:
     clients, profile = fakes(), cProfile.Profile(time.thread_time)
 
     def make(store: Store | None) -> Coordinator:
-        made = Coordinator(directory / "state", store)
+        made = Coordinator(directory / "state", store, features=FEATURES)
         clients.install(made)
         return made
 

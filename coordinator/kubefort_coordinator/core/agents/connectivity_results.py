@@ -1,4 +1,4 @@
-"""What the connectivity checks have found on each node. Kept in memory only; see cluster/connectivity."""
+"""What the connectivity checks have found on each node. Kept in memory only; see features.health.connectivity."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from kubefort.model.connectivity import Step
+
 from kubefort_coordinator.core.util.budget import Budget
 
 Kind = Literal["failed", "slow", "refused"]

@@ -13,6 +13,7 @@ from kubefort.model.log import LogQuery
 from kubefort.model.text import one_line
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
+
 from kubefort_coordinator.core.util.notifier import Notifier
 
 RESPONSE_TIMEOUT_S = 30.0

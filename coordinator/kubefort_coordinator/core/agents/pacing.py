@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kubefort.model.cluster import CONTROL_PLANE
+
 from kubefort_coordinator.core.state.records import Records
 
 SMALL_FLEET = 250

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 
 from kubefort.errors import InvalidInput
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.util.notifier import Notifier
 
 Question = TypeVar("Question")

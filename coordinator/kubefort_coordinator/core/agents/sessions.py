@@ -8,8 +8,9 @@ from dataclasses import dataclass
 
 import msgspec
 from kubefort.model import reasons
-from kubefort.model.status import NodeStatus
+from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.text import quoted
+
 from kubefort_coordinator.core.agents.pacing import DEFAULT_PING_S, Pace
 from kubefort_coordinator.core.util.notifier import Notifier
 
@@ -26,7 +27,7 @@ class AgentSession:
     Attributes:
         disconnected_at: When the agent last disconnected, in monotonic seconds.
         last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
-        latest_time: The latest time that the host's clock has shown in a report; see controllers/clock.py.
+        latest_time: The latest time that the host's clock has shown in a report; see features.certificates.clock.
         source: The IP address from which the agent last connected.
         is_current: Whether `status` arrived after the agent last connected.
         refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
@@ -151,6 +152,17 @@ class AgentSessions:
         (self.troubled.discard if status.healthy else self.troubled.add)(host)
         if differs:
             self._notify(host)
+
+    def version_of(self, host: str) -> str:
+        """Return the version that a host's agent last reported, or "" if it has not reported."""
+        status = self.session(host).status
+        return status.version if status else ""
+
+    def facts_of(self, host: str) -> Facts | None:
+        """Return the facts of a connected host, or None if its addresses are unknown."""
+        session = self.session(host)
+        status = session.status if session.connections and session.is_current else None
+        return status.facts if status and status.facts.addresses else None
 
     def forget(self, host: str) -> None:
         self._hosts.pop(host, None)

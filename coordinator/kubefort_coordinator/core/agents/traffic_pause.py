@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from kubefort.errors import InvalidInput
 from kubefort.system import log
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.util.notifier import Notifier
 
 RESPONSE_TIMEOUT_S = 0.8

@@ -14,12 +14,13 @@ from kubefort.model.operation import GateSettings, OperationState, Plan
 from kubefort.model.text import printable
 from kubefort.pki import identity
 from kubefort.v1.control_pb2 import IssueKubeconfigRequest, IssueKubeconfigResponse, ShutDownClusterRequest
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.api.access import ACCESS
 from kubefort_coordinator.core.api.authorization import CALLER, Caller, Handler, check_key, require_role, role_of
 from kubefort_coordinator.core.api.permissions import role_for_request
 from kubefort_coordinator.core.api.redaction import Redactor, has_messages, without_quotations
 from kubefort_coordinator.core.context import Coordinator
-from msgspec.structs import replace
 
 _PUBLIC_FIELDS = ("kind", "name", "host", "role", "uses", "lifetime_s", "seconds", "pause", "force", "directory")
 """The fields of requests that an entry may quote. Any other field could hold a secret."""
@@ -110,7 +111,7 @@ class Auditor:
         required, what = ACCESS[method].role or "admin", method.rpartition("/")[2]
         try:
             require_role(caller, required, what, self._records)
-            required = role_for_request(method, request, self._records)
+            required = role_for_request(method, request, self._coordinator)
             require_role(caller, required, f"this {what} request", self._records)
         except Refused:
             details = describe_request(request) | {"required": required}

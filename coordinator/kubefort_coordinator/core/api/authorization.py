@@ -20,6 +20,7 @@ from kubefort.pki import identity
 from kubefort.pki.enrolment_state import readmission_hint
 from kubefort.system import log
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.api.access import ACCESS
 from kubefort_coordinator.core.api.live_calls import Call, LiveCalls
 from kubefort_coordinator.core.state.records import Records

@@ -12,6 +12,7 @@ from kubefort.model import runtimes
 from kubefort.model.bundle import Bundle, Manifest
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, NodeSpec
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.render import artifacts_for, reaches

@@ -7,6 +7,7 @@ from kubefort.kubeadm.addresses import canonical, service_address
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.service_addresses import in_pool
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.api.permissions import is_privileged_label
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from kubefort.model.status import NodeStatus
+
 from kubefort_coordinator.core.agents.pacing import silence_limit
 from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.api.transport.connection import Connection

@@ -14,20 +14,21 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
-from kubefort.model import cluster_shutdown, document, support
-from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S, includes
+from kubefort.model import document, support
+from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
 from kubefort.model.addons import MAX_BYTES
 from kubefort.model.cluster import Role, Taint
 from kubefort.model.log import LogQuery
 from kubefort.model.operation import OperationState
-from kubefort.model.overview import Overview
 from kubefort.pki import identity
 from kubefort.pki.ca import CERTIFICATE_LIFETIME
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.api import bundle_admission
-from kubefort_coordinator.core.api.authorization import CALLER, role_of
+from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks import clocks, replication
 from kubefort_coordinator.core.context import Coordinator
@@ -35,15 +36,10 @@ from kubefort_coordinator.core.desired.render import node_of
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.progress import differences
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import PLANNERS
+from kubefort_coordinator.core.operations.registry import planners
 from kubefort_coordinator.core.pki import operators, users
 from kubefort_coordinator.core.state.records import OperatorRecord
 from kubefort_coordinator.core.util import memory, off_loop
-from kubefort_coordinator.features.backups import backup_coverage
-from kubefort_coordinator.features.etcd_repair import etcd_status
-from kubefort_coordinator.features.power import guards as power_guards
-from kubefort_coordinator.features.service_addresses import keys
-from kubefort_coordinator.features.shutdown import sequence as shutdown
 
 AUDIT_PAGE = 1000
 """The largest number of audit entries in one response."""
@@ -53,12 +49,15 @@ LIVENESS_TIMEOUT_S = 20.0
 
 
 class Control(ControlServiceServicer):
-    """The control service. Only operators may call it."""
+    """The control service. Only operators may call it. Features answer the RPCs that are not here."""
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
         self._runner = runner
         self._overviews = Overviews(coordinator, runner)
+        self._planners = planners(coordinator.features)
+        for each in coordinator.features:
+            vars(self).update(each.calls(coordinator, runner))
 
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
         kind = self._runner.kind(request.kind)
@@ -77,9 +76,9 @@ class Control(ControlServiceServicer):
         return wire.StartOperationResponse(operation=document.encode(state))
 
     async def StartPlan(self, request: wire.StartPlanRequest, context: Any) -> wire.StartPlanResponse:
-        chosen = PLANNERS.get(request.kind)
+        chosen = self._planners.get(request.kind)
         if chosen is None:
-            raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(PLANNERS)}")
+            raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(self._planners)}")
         arguments = document.decode(request.arguments, chosen.arguments, f"arguments of {request.kind}")
         if chosen.precheck:
             await chosen.precheck(self._coordinator)
@@ -114,34 +113,8 @@ class Control(ControlServiceServicer):
         state = self._runner.resume(request.id, tuple(request.ignored_checks))
         return wire.ResumeOperationResponse(operation=document.encode(state))
 
-    async def ShutDownCluster(
-        self, request: wire.ShutDownClusterRequest, context: Any
-    ) -> AsyncIterator[wire.ShutDownClusterResponse]:
-        coordinator = self._coordinator
-        countdown = cluster_shutdown.countdown(request.seconds, request.left_s, now=coordinator.monotonic())
-        if request.dry_run:
-            yield wire.ShutDownClusterResponse(operation=document.encode(shutdown.plan(coordinator, countdown)))
-            return
-        coordinator.shutdown.begin(countdown, f"operator/{CALLER.get().name}")
-        async for state in shutdown.watch(coordinator):
-            yield wire.ShutDownClusterResponse(operation=document.encode(state))
-
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
-        role = role_of(CALLER.get(), self._coordinator.records)
-        return await self._overviews.respond(request, may_start_pods=includes(role, "operator"))
-
-    def overview(self) -> Overview:
-        """Return the state of the cluster as one document."""
-        return self._overviews.overview()
-
-    async def GetEtcdStatus(self, request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
-        return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(self._coordinator)))
-
-    async def GetPower(self, request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:
-        check_host_name(request.name)
-        host = self._coordinator.records.require_host(request.name)
-        reading = await power_guards.require_reading(self._coordinator, host, "status")
-        return wire.GetPowerResponse(reading=document.encode(reading))
+        return self._overviews.respond(request)
 
     async def WatchEvents(
         self, request: wire.WatchEventsRequest, context: Any
@@ -168,7 +141,7 @@ class Control(ControlServiceServicer):
                 f"cannot read logs: the agent on {request.host} is not connected",
                 f"run `systemctl status kubefort-agent` on {request.host}",
             )
-        async with contextlib.aclosing(self._coordinator.logs.read(request.host, query)) as batches:
+        async with contextlib.aclosing(self._coordinator.questions.logs.read(request.host, query)) as batches:
             async for lines in batches:
                 yield wire.ReadLogResponse(lines=lines)
 
@@ -221,7 +194,7 @@ class Control(ControlServiceServicer):
         self._coordinator.records.require_host(request.name)
         with self._coordinator.publisher.transaction(request.name):
             self._coordinator.publisher.update_host(request.name, key_hashes=(), contested="")
-            keys.mark_exposed(self._coordinator)
+            feature.notice(self._coordinator, hooks.HostRevoked(request.name))
             for token in self._coordinator.records.tokens():
                 if token.host == request.name:  # the host may have seen it
                     self._coordinator.records.delete_token(token.id)
@@ -294,16 +267,6 @@ class Control(ControlServiceServicer):
             return wire.UploadFileResponse()
         directory = await asyncio.to_thread(uploads.write, request.upload, request.name, request.offset, request.data)
         return wire.UploadFileResponse(directory=str(directory))
-
-    async def RecordBackup(self, request: wire.RecordBackupRequest, context: Any) -> wire.RecordBackupResponse:
-        backup_coverage.record(self._coordinator.directory, request.receipt)
-        self._coordinator.events.record("", "BackupSaved", f"a backup was saved on {CALLER.get().address}")
-        return wire.RecordBackupResponse()
-
-    async def GetClusterFile(self, request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
-        from kubefort_coordinator.features.apply import view  # it loads the YAML parser
-
-        return wire.GetClusterFileResponse(file=msgspec.json.encode(view.of_cluster(self._coordinator)))
 
     async def StoreFile(self, request: wire.StoreFileRequest, context: Any) -> wire.StoreFileResponse:
         if len(request.content) > MAX_BYTES:

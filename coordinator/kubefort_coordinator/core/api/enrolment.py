@@ -16,6 +16,8 @@ from kubefort.pki.ca import load_csr
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceServicer
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.api import claims, own_operation
 from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.host_input import check_message, enrolment_facts
@@ -178,11 +180,7 @@ class Enrolment(EnrolmentServiceServicer):
         others = [each for each in self._coordinator.hosts.control_planes("etcd") if each.name != host.name]
         message = f"{host.name} has lost its cluster state and will rejoin"
         if host.etcd is not None and not others:
-            if not any(each.verified for each in self._coordinator.records.snapshots()):
-                raise Refused(
-                    f"cannot recover the cluster: {host.name} lost the only etcd member, and no snapshot exists",
-                    f"run `kfctl reset {host.name} --force`, then create a new cluster with `kfctl init`",
-                )
+            feature.check(self._coordinator, hooks.LostEtcd(host.name))
             message += " after you run `kfctl etcd restore SNAPSHOT`"
         self._coordinator.events.record(host.name, "HostLost", message, warning=True)
         return True

@@ -28,6 +28,8 @@ from kubefort.pki import identity
 from kubefort.system import log
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import FleetServiceServicer
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.agents.pacing import silence_limit
 from kubefort_coordinator.core.api import contested, fleet_ca, own_operation
 from kubefort_coordinator.core.api.authorization import CALLER, check_key
@@ -45,10 +47,6 @@ from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import may_fetch
 from kubefort_coordinator.core.state.records import Records
-from kubefort_coordinator.features.backups import snapshots
-from kubefort_coordinator.features.power import announcements
-from kubefort_coordinator.features.power import switch as power
-from kubefort_coordinator.features.self_upgrade import result as self_upgrade
 
 PROTOCOL, OLDEST = 1, 1
 """The coordinator's protocol version, and the oldest agent protocol version that it supports."""
@@ -86,7 +84,7 @@ class Fleet(FleetServiceServicer):
         self._coordinator.sessions.session(host).trusts = hello.hello.trusts[:64]
         self._coordinator.sessions.session(host).source = CALLER.get().address
         fleet_ca.confirm_host(self._coordinator, host, CALLER.get().key)
-        announcements.clear(self._coordinator, host)
+        feature.notice(self._coordinator, hooks.HostConnected(host))
         with self._streams.track(host, hello.hello.ping_s) as stream:
             counted = self._coordinator.sessions.connected(host)
             routes = self._coordinator.routes.subscribe(held_routes, self._coordinator.publisher.notifier(host).notify)
@@ -146,7 +144,7 @@ class Fleet(FleetServiceServicer):
             LOG.warning("cannot decode the spec in an agent's hello", host=host, error=printable(str(error)))
             held = None
         try:
-            self._coordinator.fencing.handshake(host, hello.term, hello.generation, held, routes)
+            self._coordinator.terms.handshake(host, hello.term, hello.generation, held, routes)
         except Refused as error:
             if host not in self._refusal_reported:
                 self._refusal_reported.add(host)
@@ -171,7 +169,7 @@ class Fleet(FleetServiceServicer):
         while not reader.done():
             seen = changed.count
             check_key(CALLER.get(), self._coordinator.records)
-            may_send = self._coordinator.fencing.may_send_spec(host) and not self._coordinator.shutdown.suspends
+            may_send = self._coordinator.terms.may_send_spec(host) and not self._coordinator.shutdown.suspends
             if may_send and self._coordinator.routes.is_behind(routes):
                 async with self._coordinator.routes.update(routes) as update:
                     yield wire.ConnectResponse(routes=update)
@@ -206,22 +204,22 @@ class Fleet(FleetServiceServicer):
         trusted = self._coordinator.sessions.session(host).trusts
         if (trust := fleet_ca.trust_update(self._coordinator, CALLER.get().key, trusted)) is not None:
             yield trust.ca, wire.ConnectResponse(trust=trust)
-        for id in self._coordinator.holds.pending(host):
+        for id in self._coordinator.questions.holds.pending(host):
             yield id, wire.ConnectResponse(hold=wire.HoldRequests(id=id))
-        for id, change in self._coordinator.remote_checks.pending(host).items():
+        for id, change in self._coordinator.questions.preflight.pending(host).items():
             field = {VirtualIP: "vip", Bgp: "bgp"}.get(type(change), "upgrade")
             yield id, wire.ConnectResponse(checks=wire.RunChecks(id=id, **{field: document.encode(change)}))
-        for id in self._coordinator.health_checks.pending(host):
+        for id in self._coordinator.questions.health.pending(host):
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id))
-        for id, request in self._coordinator.pod_checks.pending(host).items():
+        for id, request in self._coordinator.questions.pods.pending(host).items():
             yield id, wire.ConnectResponse(health=wire.CheckHealth(id=id, connectivity=document.encode(request)))
-        for id, names in self._coordinator.key_requests.pending(host).items():
+        for id, names in self._coordinator.questions.keys.pending(host).items():
             yield id, wire.ConnectResponse(keys=wire.ReadKeys(id=id, names=names))
-        for id, probe in self._coordinator.probes.pending(host).items():
+        for id, probe in self._coordinator.questions.probes.pending(host).items():
             asked = wire.ProbeHost(id=id)
             asked.MergeFrom(probe)
             yield id, wire.ConnectResponse(probe=asked)
-        for relay in self._coordinator.logs.pending(host):
+        for relay in self._coordinator.questions.logs.pending(host):
             yield relay.id, wire.ConnectResponse(log=relay.question)
 
     async def _read(
@@ -243,10 +241,8 @@ class Fleet(FleetServiceServicer):
     def _accept_status(self, host: str, status: NodeStatus) -> None:
         is_first = not self._coordinator.sessions.session(host).is_current
         self._coordinator.sessions.status(host, status)
-        if is_first:  # so that a host cannot cause a write with each report
-            power.record_uuid(self._coordinator, host)
         self._generations.record(host, status)
-        self_upgrade.evaluate(self._coordinator, host, status)
+        feature.notice(self._coordinator, hooks.HostReported(host, status, is_first))
 
     async def SignCertificate(self, request: wire.SignCertificateRequest, context: Any) -> wire.SignCertificateResponse:
         spec = self._coordinator.publisher.spec(CALLER.get().name)
@@ -293,77 +289,60 @@ class Fleet(FleetServiceServicer):
 
     @contextlib.asynccontextmanager
     async def _file(self, sha256: str) -> AsyncIterator[Path]:
-        """Yield the path of an artifact. Only a host that must restore a snapshot gets it decrypted: it has Secrets."""
+        """Yield the path of a feature's file, or of a bundle's artifact."""
         coordinator = self._coordinator
-        records = snapshots.listed(coordinator.directory, coordinator.records)
-        for record in sorted(records, key=lambda each: not each.verified):  # two names can have the same content
-            if sha256 == record.sha256:
-                spec = coordinator.publisher.spec(CALLER.get().name)
-                if not (spec.is_control_plane and spec.reaches("prepared")):
-                    raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
-                if not snapshots.path(coordinator, record).exists():
-                    lost = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
-                    coordinator.events.warn_rarely(CALLER.get().name, "SnapshotMissing", lost)
-                    raise Refused(lost)
-                if not record.verified:
-                    raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
-                yield snapshots.path(coordinator, record)
-                return
-            if (
-                sha256 == record.data_sha256
-                and record.data in coordinator.publisher.spec(CALLER.get().name).restored_snapshots
-            ):
-                self._audit("FetchSnapshot", "name", record.name)
-                async with snapshots.decrypted(coordinator, record) as plain:
-                    yield plain
-                return
-        yield coordinator.packages.find(sha256) or coordinator.bundles.find(sha256)
+        async with contextlib.AsyncExitStack() as cleanup:
+            for each in coordinator.features:
+                if path := await each.file(coordinator, CALLER.get().name, sha256, cleanup):
+                    yield path
+                    return
+            yield coordinator.bundles.find(sha256)
 
     async def SendLog(self, request_iterator: AsyncIterator[wire.SendLogRequest], context: Any) -> wire.SendLogResponse:
-        await self._coordinator.logs.take(CALLER.get().name, request_iterator)
+        await self._coordinator.questions.logs.take(CALLER.get().name, request_iterator)
         return wire.SendLogResponse()
 
     async def Holding(self, request: wire.HoldingRequest, context: Any) -> wire.HoldingResponse:
-        await self._coordinator.holds.holding(CALLER.get().name, request.id)
+        await self._coordinator.questions.holds.holding(CALLER.get().name, request.id)
         return wire.HoldingResponse()
 
     async def ReportChecks(self, request: wire.ReportChecksRequest, context: Any) -> wire.ReportChecksResponse:
         host = CALLER.get().name
         found = bounds.decode(request.checks, tuple[Check, ...], bounds.MAX_ANSWER_BYTES, f"checks of {host}")
-        self._coordinator.remote_checks.answer(host, request.id, found)
+        self._coordinator.questions.preflight.answer(host, request.id, found)
         return wire.ReportChecksResponse()
 
     async def ReportHealth(self, request: wire.ReportHealthRequest, context: Any) -> wire.ReportHealthResponse:
         host = CALLER.get().name
         self._streams.answered(host, request.id)
         if request.started:
-            self._coordinator.health_checks.acknowledge(host, request.id)
+            self._coordinator.questions.health.acknowledge(host, request.id)
             return wire.ReportHealthResponse()
         if request.connectivity:
             answer = bounds.decode(
                 request.connectivity, connectivity.Answer, bounds.MAX_ANSWER_BYTES, f"pods of {host}"
             )
-            self._coordinator.pod_checks.answer(host, request.id, answer)
+            self._coordinator.questions.pods.answer(host, request.id, answer)
             return wire.ReportHealthResponse()
         found = bounds.decode(request.health, HostHealth, bounds.MAX_ANSWER_BYTES, f"health of {host}")
-        self._coordinator.health_checks.answer(host, request.id, found)
+        self._coordinator.questions.health.answer(host, request.id, found)
         return wire.ReportHealthResponse()
 
     async def ReportKeys(self, request: wire.ReportKeysRequest, context: Any) -> wire.ReportKeysResponse:
         found = [(each.name, each.content) for each in request.secrets]
-        self._coordinator.key_requests.answer(CALLER.get().name, request.id, found)
+        self._coordinator.questions.keys.answer(CALLER.get().name, request.id, found)
         return wire.ReportKeysResponse()
 
     async def ReportProbe(self, request: wire.ReportProbeRequest, context: Any) -> wire.ReportProbeResponse:
         life: Life = "alive" if request.life == "alive" else "gone" if request.life == "gone" else "unknown"
-        self._coordinator.probes.answer(CALLER.get().name, request.id, (life, request.detail[:100]))
+        self._coordinator.questions.probes.answer(CALLER.get().name, request.id, (life, request.detail[:100]))
         return wire.ReportProbeResponse()
 
     async def AnnounceShutdown(
         self, request: wire.AnnounceShutdownRequest, context: Any
     ) -> wire.AnnounceShutdownResponse:
         host = CALLER.get().name
-        announcements.record(self._coordinator, host, "reboot" if request.reboot else "shutdown")
+        feature.notice(self._coordinator, hooks.HostStops(host, "reboot" if request.reboot else "shutdown"))
         return wire.AnnounceShutdownResponse()
 
     async def RenewIdentity(self, request: wire.RenewIdentityRequest, context: Any) -> wire.RenewIdentityResponse:
@@ -424,15 +403,16 @@ class Fleet(FleetServiceServicer):
         if request.resume:
             own_operation.resume_join(self._coordinator.records, self._runner, record, tuple(request.ignored_checks))
             if self._coordinator.records.operation(record.state.id) != record:
-                self._audit("ResumeOperation", "operation", record.state.id)
+                audit_call(self._coordinator, "ResumeOperation", "operation", record.state.id)
         async for state in self._runner.watch(record.state.id):
             yield wire.WatchOwnOperationResponse(operation=document.encode(own_operation.visible(state)))
 
-    def _audit(self, action: str, key: str, subject: str) -> None:
-        """Audit the rare call of an otherwise read-only RPC that changes something or returns a secret."""
-        caller, now = CALLER.get(), self._coordinator.clock()
-        entry = AuditEntry(now, f"host/{caller.name}", action, "succeeded", caller.address, {key: subject})
-        self._coordinator.audit.record_credential(entry, subject)
+
+def audit_call(coordinator: Coordinator, action: str, key: str, subject: str) -> None:
+    """Audit the rare call of an otherwise read-only RPC that changes something or returns a secret."""
+    caller, now = CALLER.get(), coordinator.clock()
+    entry = AuditEntry(now, f"host/{caller.name}", action, "succeeded", caller.address, {key: subject})
+    coordinator.audit.record_credential(entry, subject)
 
 
 def begin_pacing(coordinator: Coordinator, host: str, ping_s: float) -> wire.ConnectResponse | None:

@@ -12,6 +12,7 @@ from kubefort.model.status import CertificateState
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.ca import key_id
 from kubefort.v1 import fleet_pb2 as wire
+
 from kubefort_coordinator.core.context import Coordinator
 
 MAX_OPERATOR_KEYS = 32

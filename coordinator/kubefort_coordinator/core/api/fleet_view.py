@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import kubefort
 from kubefort.kubeadm.run_modes import run_modes
@@ -12,17 +13,15 @@ from kubefort.model import concerns, document, fleet
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.health import HostHealth
 from kubefort.model.operation import OperationState
-from kubefort.model.overview import HostOverview, Overview, SnapshotOverview
+from kubefort.model.overview import HostOverview, Overview
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.api import fleet_ca
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
-from kubefort_coordinator.features.backups import backup_coverage, snapshots
-from kubefort_coordinator.features.power import view as power_view
-from kubefort_coordinator.features.service_addresses import holders
-from msgspec.structs import replace
 
 
 @dataclass(slots=True)
@@ -52,15 +51,15 @@ class FleetView:
         cluster, holders = coordinator.records.cluster(), frozenset(by_node(coordinator.records.service_addresses()))
         if (cluster, holders) != (self._cluster, self._holders):
             self._cluster, self._holders, self._entries, self._modes, self._traits = cluster, holders, {}, {}, {}
-        entries, rows = {}, []
-        for host in coordinator.records.hosts():
+        entries, rows, hosts = {}, [], coordinator.records.hosts()
+        added = _of_features(coordinator, hosts)
+        for host in hosts:
             name = host.name
             session, entry = coordinator.sessions.session(name), self._entries.get(name)
             generation = coordinator.publisher.generation(name) if cluster and session.status else 0
-            diverged = coordinator.fencing.diverged_fields(name)
+            diverged = coordinator.terms.diverged_fields(name)
             reports = session.reports if session.status else None  # a ping replaces the status, but changes no row
-            power = power_view.of_host(coordinator, host)
-            sources = host, reports, session.connections, session.refused, generation, diverged, power
+            sources = host, reports, session.connections, session.refused, generation, diverged, added.get(name)
             if entry is None or entry.sources != sources or not entry.since <= now < entry.until:
                 seen = self._describe(host, now, generation)
                 expiry = host.certificate_not_after if host.certificate_not_after > now else math.inf
@@ -128,37 +127,43 @@ def describe(
         refusal=session.refused,
         refused_hint=session.refused_hint,
         contested=host.contested,
-        diverged=tuple(coordinator.fencing.diverged_fields(host.name)),
+        diverged=tuple(coordinator.terms.diverged_fields(host.name)),
         reboot_unresolved=host.reboot.is_unresolved(status),
         published=coordinator.publisher.published.get(host.name, 0.0),
-        power=power_view.of_host(coordinator, host),
+        **_of_features(coordinator, (host,)).get(host.name, {}),
     )
 
 
 def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]) -> Overview:
     """Return what is needed to judge the cluster. `fleet.with_hosts` adds the hosts."""
-    record, fields = coordinator.records.cluster(), SnapshotOverview.__struct_fields__
-    saved = snapshots.listed(coordinator.directory, coordinator.records)
-    return Overview(
+    record = coordinator.records.cluster()
+    overview = Overview(
         version=kubefort.__version__,
         time=coordinator.clock(),
         cluster=record.cluster if record else None,
         operations=tuple(operations),
         previous_version=record.upgrade.old if record and record.upgrade else "",
         upgrading_to=record.upgrade.new if record and record.upgrade and not record.upgrade.done else "",
-        snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),
-        backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
         unconfirmed=coordinator.records.is_unconfirmed(),
         data_problem=record.data_problem if record else "",
         store=coordinator.store_kind,
-        store_wait=coordinator.store_wait,
         address=coordinator.records.settings().address,
         moved=coordinator.records.settings().moved,
         csrs=external_ca.pending_csrs(coordinator.records),
         fleet_cas=fleet_ca.certificates(coordinator),
-        service_addresses=holders.overview(coordinator),
-        service_problems=holders.problems(coordinator),
     )
+    for each in coordinator.features:
+        overview = each.describe_cluster(coordinator, overview)
+    return overview
+
+
+def _of_features(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[str, dict[str, Any]]:
+    """Return host name → the fields of HostOverview that features fill in."""
+    found: dict[str, dict[str, Any]] = {}
+    for each in coordinator.features:
+        for name, fields in each.describe_hosts(coordinator, hosts).items():
+            found.setdefault(name, {}).update(fields)
+    return found
 
 
 def _with_answer(host: HostOverview, answer: HostHealth) -> HostOverview:

@@ -8,6 +8,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.status import NodeStatus
 from kubefort.system import log
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.events import BATCH_S
 

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds
 from kubefort.pki import identity
+
 from kubefort_coordinator.core.agents.budgets import UNIT_BYTES, HostBudgets
 from kubefort_coordinator.core.api.authorization import CALLER, check_key
 from kubefort_coordinator.core.api.host_input import check_message

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from typing import Any, TypeVar
 
 from kubefort.errors import KubefortError
+
 from kubefort_coordinator.core.state.records import Records
 
 T = TypeVar("T")

@@ -2,35 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from kubefort.model import document, fleet, selector
-from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.health import ClusterHealth, HostHealth, Problem
+from kubefort.model.health import ClusterHealth
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.phases import summarized
-from kubefort.system.reachability import is_reachable
 from kubefort.v1 import control_pb2 as wire
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.api.fleet_view import FleetView, without_hosts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.util.background import Latest
-from kubefort_coordinator.features.addons import drift
-from kubefort_coordinator.features.health import single_points
-from kubefort_coordinator.features.health.checker import LIVE_WORKERS, Checker
-from kubefort_coordinator.features.health.cluster import with_edits
-from kubefort_coordinator.features.health.connectivity import check as connectivity
-from kubefort_coordinator.features.health.connectivity import findings
-from kubefort_coordinator.features.nodes import drain
-from kubefort_coordinator.features.power.view import BmcCheck
-from msgspec.structs import replace
 
 PAGE_BYTES = 1 << 20
 """The hosts of one response. The caller asks for the remaining ones by name."""
-PROBE_WAIT_S = 0.05
-PROBE_MAX_AGE_S = 15.0
 
 
 class Overviews:
@@ -38,102 +25,31 @@ class Overviews:
 
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator, self._runner = coordinator, runner
-        self._view, self._checker = FleetView(coordinator), Checker(coordinator)
-        self._bmcs = BmcCheck(coordinator)
-        self._unreachable: Latest[frozenset[str]] = Latest()
+        self._view = FleetView(coordinator)
 
-    async def respond(
-        self, request: wire.GetOverviewRequest, *, may_start_pods: bool = False
-    ) -> wire.GetOverviewResponse:
-        """Raises InvalidInput for a bad query."""
-        query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
-        selector.parse(query.selector)
-        rows, answers, health = self._view.rows(), dict[str, HostHealth](), None
-        probe = self._probe(rows)
-        if request.check_health:
-            checking = self._checker.check(rows, query, thorough=request.thorough)
-            ((answers, health), risks, _), _ = await asyncio.gather(
-                asyncio.gather(
-                    checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
-                ),
-                self._start_pods(fleet.matching(rows, query) if request.thorough and may_start_pods else []),
-            )
-            health = await self._with_connectivity(health, risks, thorough=request.thorough)
-        if probe is not None:
-            patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
-            await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
-        if request.check_health or probe is not None:
-            rows = self._view.rows(answers)
-        if health is not None:
-            health = self._checker.with_reconnected(health, rows, answers)
-        # Without an etcd quorum, the check takes longer than PROBE_MAX_AGE_S, and that is when the probe matters.
-        probed = probe.result() if probe is not None and probe.done() else None
-        overview, remaining = self._build(rows, query, answers, health, PAGE_BYTES, probed)
+    def respond(self, request: wire.GetOverviewRequest) -> wire.GetOverviewResponse:
+        """Answer from what the hosts have reported, and check nothing. Raises InvalidInput for a bad query."""
+        overview, remaining = self._build(self._view.rows(), parse_query(request), self._view.host, PAGE_BYTES)
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
 
-    def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
-        """Return the state of the cluster as one document, without any check."""
-        return self._build(self._view.rows(), query, {}, None, math.inf)[0]
-
-    async def _start_pods(self, rows: Sequence[fleet.Row]) -> None:
-        """Run a connectivity check on a sample of these hosts, unless there have been too many requests."""
-        coordinator, selected = self._coordinator, {row.name for row in rows}
-        names = [name for name in connectivity.in_service(coordinator) if name in selected] if selected else []
-        if names and not coordinator.connectivity.requests.delay() and not coordinator.records.is_unconfirmed():
-            coordinator.connectivity.requests.charge(1)
-            await connectivity.run(coordinator, connectivity.by_age(coordinator, names), connectivity.QUICK)
-
-    async def _with_connectivity(
-        self, health: ClusterHealth, risks: Sequence[Problem], *, thorough: bool
-    ) -> ClusterHealth:
-        results, now = findings.current(self._coordinator), self._coordinator.monotonic()
-        newest = max((each.at for each in results.values()), default=now)
-        found = (*health.problems, *findings.problems(results, now, unchecked=thorough))
-        return replace(
-            health,
-            problems=(*await with_edits(self._coordinator, found), *risks),
-            with_pods=sum(each.at == newest and "start" in each.worked for each in results.values()),
-            pods_age=round(now - newest),
-        )
-
-    async def _risks(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
-        """Return what would go wrong if a host died. Only `kfctl doctor` asks."""
-        if not thorough:
-            return []
-        names = {row.name for row in fleet.matching(rows, query)}
-        bmcs, workloads = await asyncio.gather(self._bmcs.problems(names), single_points.check(self._coordinator))
-        return [*bmcs, *workloads]
-
-    def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:
-        """Start to find out whether the first few disconnected hosts respond on the network."""
-        away = [row for row in rows if row.state in fleet.DISCONNECTED]
-        planes = [row.name for row in away if row.traits.role == CONTROL_PLANE]
-        names = dict.fromkeys((*planes, *(row.name for row in away[:LIVE_WORKERS])))
-        addresses = [self._coordinator.records.require_host(name).address for name in names]
-
-        async def probe() -> frozenset[str]:
-            answers = await asyncio.gather(*map(is_reachable, addresses))
-            return frozenset(name for name, answer in zip(names, answers, strict=True) if not answer)
-
-        return self._unreachable.refresh(probe) if names else None
+    def overview(self) -> Overview:
+        """Return the state of the cluster as one document."""
+        return self._build(self._view.rows(), fleet.ALL_HOSTS, self._view.host, math.inf)[0]
 
     def _build(
         self,
         rows: Sequence[fleet.Row],
         query: fleet.HostQuery,
-        answers: Mapping[str, HostHealth],
-        health: ClusterHealth | None,
+        host: Callable[[str], HostOverview],
         page_bytes: float,
-        probed: frozenset[str] | None = None,
+        health: ClusterHealth | None = None,
     ) -> tuple[Overview, list[str]]:
-        unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else probed
-
-        def host(name: str) -> HostOverview:
-            seen = self._view.host(name, answers.get(name))
-            return (
-                replace(seen, unreachable=True) if unreachable and name in unreachable and not seen.connected else seen
-            )
-
         overview = without_hosts(self._coordinator, map(summarized, self._runner.states()))
-        overview = replace(overview, addons=drift.overview(self._coordinator), health=health)
-        return fleet.with_hosts(overview, rows, query, host, page_bytes)
+        return fleet.with_hosts(replace(overview, health=health), rows, query, host, page_bytes)
+
+
+def parse_query(request: wire.GetOverviewRequest) -> fleet.HostQuery:
+    """Raises InvalidInput for a bad query."""
+    query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
+    selector.parse(query.selector)
+    return query

@@ -18,10 +18,12 @@ from kubefort.model import document
 from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import WORKER
 from kubefort.model.operation import RolloutOptions
+
 from kubefort_coordinator.core.api.access import ACCESS
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
-from kubefort_coordinator.core.engine.operation import OperationType
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, PLANNERS, interruption
+from kubefort_coordinator.core.engine.operation import OperationType, interruption
+from kubefort_coordinator.core.operations.registry import operation_types, planners
 from kubefort_coordinator.core.state.records import OperationRecord, Records
 
 _ROLLOUT = frozenset(field.encode_name for field in msgspec.structs.fields(RolloutOptions))
@@ -53,17 +55,17 @@ _FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods")
 _CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
 
 
-def role_for_request(method: str, request: Any, records: Records) -> OperatorRole:
+def role_for_request(method: str, request: Any, coordinator: Coordinator) -> OperatorRole:
     """Return the lowest role that may send this request. Raises InvalidInput if its arguments cannot be decoded."""
-    name = method.rpartition("/")[2]
+    name, records = method.rpartition("/")[2], coordinator.records
     if name in ("StartOperation", "StartPlan"):
-        kind = (OPERATION_TYPES if name == "StartOperation" else PLANNERS).get(request.kind)
+        kind = (operation_types if name == "StartOperation" else planners)(coordinator.features).get(request.kind)
         if kind is None or request.kind not in OPERATOR_TYPES:
             return "admin"
         arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
         if isinstance(kind, OperationType):
             preempts = partial(kind.preempts, arguments)
-            if not _may_manage(_aborted(request.kind, kind.hosts(arguments), records, preempts), records):
+            if not _may_manage(_aborted(request.kind, kind.hosts(arguments), coordinator, preempts), records):
                 return "admin"
         return role_for_operation(request.kind, journal.stored(arguments), records)
     if name in ("AbortOperation", "ResumeOperation"):
@@ -73,7 +75,7 @@ def role_for_request(method: str, request: Any, records: Records) -> OperatorRol
             first = records.require_operation(first.state.after)
         affected = [*queue.starting_at(records, first.state.id)]
         if name == "ResumeOperation" and first.state.status != "running":
-            affected += _aborted(first.state.kind, first.hosts, records)
+            affected += _aborted(first.state.kind, first.hosts, coordinator)
             # The hosts keep these ignored checks, as after a join with them.
             own_argument = "ignoredChecks" in OPERATOR_TYPES.get(first.state.kind, "")
             if request.ignored_checks and not own_argument and _any_privileged(first.hosts, records):
@@ -114,16 +116,20 @@ def _deletes(drain: Mapping[str, Any]) -> bool:
 
 
 def _aborted(
-    kind: str, hosts: Iterable[str], records: Records, preempts: Callable[[OperationRecord], bool] = lambda _: False
+    kind: str,
+    hosts: Iterable[str],
+    coordinator: Coordinator,
+    preempts: Callable[[OperationRecord, Coordinator], bool] = lambda *_: False,
 ) -> list[OperationRecord]:
     """Return the running operations that starting or resuming one of this kind aborts."""
+    kinds = operation_types(coordinator.features)
     return [
         each
-        for each in records.operations()
+        for each in coordinator.records.operations()
         if each.state.status == "running"
         and (
-            preempts(each)
-            or interruption(each.state.kind, kind, same_host=not {*each.hosts}.isdisjoint(hosts)) == "interrupt"
+            preempts(each, coordinator)
+            or interruption(kinds, each.state.kind, kind, same_host=not {*each.hosts}.isdisjoint(hosts)) == "interrupt"
         )
     ]
 

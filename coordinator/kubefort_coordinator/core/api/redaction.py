@@ -29,11 +29,12 @@ from kubefort.model.text import QUOTATION
 from kubefort.redaction import sources
 from kubefort.redaction.known import KnownValues, is_guessable, is_words
 from kubefort.redaction.settings import HIDDEN, URL_SECRET, public_settings
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.api.permissions import role_for_operation
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.core.util import background
-from msgspec.structs import replace
 
 ADMINS_ONLY = "(only an admin can see the details)"
 _PRIVATE_WAIT = "a condition that only an admin can see"

@@ -1,1 +1,1 @@
-"""Bundles and packages that the coordinator serves to agents."""
+"""The bundles that the coordinator serves to agents."""

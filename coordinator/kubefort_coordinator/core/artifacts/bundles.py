@@ -15,6 +15,7 @@ from kubefort.model.bundle import MANIFEST, SIGNATURE, Bundle, BundleArtifact, M
 from kubefort.model.spec import Artifact
 from kubefort.system import files, paths, untrusted_files
 from kubefort.system.etcdutl import TOOLS
+
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.util.disk_space import disk_full_error, require_disk_space
 

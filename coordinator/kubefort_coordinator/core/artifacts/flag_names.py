@@ -9,6 +9,7 @@ from kubefort.config.flag_check import doubts, name_problems
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import encode
+
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.util import off_loop
 

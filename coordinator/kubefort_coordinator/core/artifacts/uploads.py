@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 
 from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.system import files
+
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 
 UPLOADS = "uploads"

@@ -10,6 +10,7 @@ from kubefort.kubeadm.addresses import canonical
 from kubefort.model.bgp import Bgp, of_host, peers_of
 from kubefort.model.cluster import Cluster, HostEntry
 from kubefort.model.operation import NodeChange
+
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.clients.kubernetes.node_labels import apply_label_change
 from kubefort_coordinator.core.context import Coordinator

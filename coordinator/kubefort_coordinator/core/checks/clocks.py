@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from kubefort.errors import Refused
 from kubefort.pki.ca import BACKDATED
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.text import format_names
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
+
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
@@ -74,5 +75,7 @@ async def transfer_leadership(
     if transferee is not None and own.id in voters and (await etcd.status(own.client_urls[0])).leader == own.id:
         names = [host.name for host in coordinator.hosts.control_planes()]
         can_hold = [name for name in names if coordinator.sessions.session(name).connections]
-        async with coordinator.holds.pause(name for name in can_hold if not coordinator.hosts.is_paused(name)):
+        async with coordinator.questions.holds.pause(
+            name for name in can_hold if not coordinator.hosts.is_paused(name)
+        ):
             await etcd.move_leader(own.client_urls[0], transferee)

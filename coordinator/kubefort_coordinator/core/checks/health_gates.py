@@ -21,6 +21,7 @@ from kubefort.system import files
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.checks.etcd_members import member_health
 from kubefort_coordinator.core.clients.kubernetes import metrics, workloads
@@ -91,7 +92,7 @@ async def _unhealthy_members(coordinator: Coordinator) -> list[str]:
     return [view.name for view in health if view.learner or not view.healthy]
 
 
-async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+async def nodes_blocker(coordinator: Coordinator, baseline: HealthBaseline) -> str:
     """Check that the nodes and all API servers are ready. In a large cluster, not every call reads every node."""
     known = {*baseline.nodes}
     waits = {name: wait for name, wait in (await _unready_nodes(coordinator)).items() if name not in known}
@@ -104,25 +105,25 @@ async def nodes(coordinator: Coordinator, baseline: HealthBaseline) -> str:
     return f"all API servers to be ready ({unready[0]})" if unready else ""
 
 
-async def etcd(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+async def etcd_blocker(coordinator: Coordinator, baseline: HealthBaseline) -> str:
     """Check that every etcd member responds, has a leader, and is a voting member."""
     unhealthy = [name for name in await _unhealthy_members(coordinator) if name not in baseline.etcd_members]
     return f"etcd on {', '.join(unhealthy)} to be healthy" if unhealthy else ""
 
 
-async def pods(coordinator: Coordinator, baseline: HealthBaseline) -> str:
+async def pods_blocker(coordinator: Coordinator, baseline: HealthBaseline) -> str:
     """Check that each workload has its desired number of ready pods, or at least as many as in the baseline."""
     return workloads.missing(await workloads.underreplicated(coordinator.kubernetes()), baseline.ready_pods)
 
 
 CONDITIONS: Mapping[GateName, Callable[[Coordinator, HealthBaseline], Awaitable[str]]] = {
-    "nodes": nodes,
-    "etcd": etcd,
-    "pods": pods,
+    "nodes": nodes_blocker,
+    "etcd": etcd_blocker,
+    "pods": pods_blocker,
 }
 
 
-async def command(coordinator: Coordinator, gate: GateSettings, hosts: Sequence[str]) -> str:
+async def command_blocker(coordinator: Coordinator, gate: GateSettings, hosts: Sequence[str]) -> str:
     """Check that the operator's command exits with 0. KUBEFORT_HOSTS lists the next hosts, separated by commas."""
     environment = {"KUBECONFIG": str(KUBERNETES / "admin.conf"), "KUBEFORT_HOSTS": ",".join(hosts)}
     try:
@@ -155,7 +156,7 @@ async def requests(coordinator: Coordinator) -> dict[str, Requests]:
     return dict(zip(names, map(metrics.requests, texts), strict=True))
 
 
-def errors(now: Mapping[str, Requests], then: Mapping[str, Requests], baseline: HealthBaseline) -> str:
+def errors_blocker(now: Mapping[str, Requests], then: Mapping[str, Requests], baseline: HealthBaseline) -> str:
     """Check that the API error ratio between two samples does not exceed the baseline."""
     interval = sum((now[name].since(then.get(name, Requests())) for name in now), Requests())
     allowed = max(TOLERATED_FAILURES, interval.answered * (ERROR_RATIO_MARGIN + baseline.error_ratio))

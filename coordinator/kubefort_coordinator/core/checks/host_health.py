@@ -7,6 +7,7 @@ from kubefort.kubeadm.certificates import CA_FILES, CA_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.pki.ca import issued_before, key_id
+
 from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, prepare_stop
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
@@ -30,7 +31,7 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
     """
     if coordinator.records.require_host(host).contested:
         return f"an operator: two machines use the client certificate of {host}; run `kfctl node revoke {host}`"
-    if blocker := coordinator.fencing.blocker(host):
+    if blocker := coordinator.terms.blocker(host):
         return blocker
     wait = coordinator.sessions.not_converged(host, coordinator.publisher.generation(host))
     wait = wait and (_switched_off(coordinator, host) or wait)
@@ -40,10 +41,10 @@ def not_converged(coordinator: Coordinator, host: str) -> str:
     return wait
 
 
-def healthy(coordinator: Coordinator, host: str) -> str:
+def health_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that the host is connected, has converged, and has healthy components."""
     absent = "" if coordinator.sessions.session(host).connections else f"the agent on {host} to connect"
-    return _switched_off(coordinator, host) or absent or settled(coordinator, host)
+    return _switched_off(coordinator, host) or absent or settled_blocker(coordinator, host)
 
 
 def _switched_off(coordinator: Coordinator, host: str) -> str:
@@ -52,7 +53,7 @@ def _switched_off(coordinator: Coordinator, host: str) -> str:
     return f"{host}, which was powered off; run `kfctl node power on {host}`" if is_off else ""
 
 
-def settled(coordinator: Coordinator, host: str) -> str:
+def settled_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that the host has converged and that its agent last reported all components as healthy."""
     status = coordinator.sessions.session(host).status
     bad = [each for each in status.conditions if not each.ok] if status else []
@@ -60,7 +61,7 @@ def settled(coordinator: Coordinator, host: str) -> str:
     return not_converged(coordinator, host) or unhealthy
 
 
-def certificates(coordinator: Coordinator, host: str) -> str:
+def certificates_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that the host's certificates are signed by the current CAs, are recent enough, and are being served."""
     record, status = coordinator.records.require_host(host), coordinator.sessions.session(host).status
     # An external CA may omit the key identifier from the certificates that it signs.
@@ -76,17 +77,17 @@ def certificates(coordinator: Coordinator, host: str) -> str:
     return "" if found else f"{host} to report its certificates"
 
 
-def other_control_plane_healthy(coordinator: Coordinator, host: str) -> str:
+def other_control_plane_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that at least one other control-plane host is healthy, or that there is no other."""
     others = [each.name for each in coordinator.hosts.control_planes() if each.name != host]
     waits = [
-        f"{name}, which is paused" if coordinator.hosts.is_paused(name) else healthy(coordinator, name)
+        f"{name}, which is paused" if coordinator.hosts.is_paused(name) else health_blocker(coordinator, name)
         for name in others
     ]
     return "" if not waits or not all(waits) else waits[0]
 
 
-async def may_stop(coordinator: Coordinator, host: str, component: str) -> str:
+async def stop_blocker(coordinator: Coordinator, host: str, component: str) -> str:
     """Check that the cluster tolerates a brief stop of a component, and move etcd leadership away if necessary.
 
     Raises Refused if the host is paused.
@@ -94,15 +95,15 @@ async def may_stop(coordinator: Coordinator, host: str, component: str) -> str:
     coordinator.hosts.require_unpaused(host)
     if component not in CONTROL_PLANE_COMPONENTS:
         return ""
-    wait = other_control_plane_healthy(coordinator, host)
+    wait = other_control_plane_blocker(coordinator, host)
     return wait or (
         await prepare_stop(coordinator, coordinator.records.require_host(host)) if component == "etcd" else ""
     )
 
 
-async def started(coordinator: Coordinator, host: str, component: str) -> str:
+async def started_blocker(coordinator: Coordinator, host: str, component: str) -> str:
     """Check that the host is healthy after a component has started, and that its etcd member and API server respond."""
-    wait = settled(coordinator, host)
+    wait = settled_blocker(coordinator, host)
     record = coordinator.records.require_host(host)
     if wait or record.role != CONTROL_PLANE:
         return wait
@@ -115,7 +116,7 @@ async def started(coordinator: Coordinator, host: str, component: str) -> str:
     return "" if ready else f"the API server on {host} to be ready ({why})"
 
 
-async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
+async def api_server_blocker(coordinator: Coordinator, host: str, version: str) -> str:
     """Check that the host's API server is ready and runs `version`."""
     kubernetes = coordinator.kubernetes(host)
     ready, why = await kubernetes.ready()
@@ -127,7 +128,7 @@ async def api_server(coordinator: Coordinator, host: str, version: str) -> str:
     return ""
 
 
-async def etcd(coordinator: Coordinator, host: str) -> str:
+async def etcd_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that all etcd members are healthy, and that the host's member has caught up with the leader.
 
     Raises Unavailable if only other members are unhealthy, because that is no fault of this host.
@@ -152,7 +153,7 @@ async def etcd(coordinator: Coordinator, host: str) -> str:
     return ""
 
 
-async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
+async def kubelet_blocker(coordinator: Coordinator, host: str, version: str) -> str:
     """Check that the host has converged, and that its node is Ready with the kubelet expected for `version`."""
     wait = not_converged(coordinator, host)
     if wait:
@@ -168,24 +169,24 @@ async def kubelet(coordinator: Coordinator, host: str, version: str) -> str:
     return "" if ready else f"node {host} to be Ready ({why})"
 
 
-async def node(coordinator: Coordinator, host: str, version: str) -> str:
+async def node_blocker(coordinator: Coordinator, host: str, version: str) -> str:
     """Check the host's components and kubelet, and on a control-plane host also its API server and etcd."""
-    wait = settled(coordinator, host)
+    wait = settled_blocker(coordinator, host)
     if not wait and coordinator.records.require_host(host).role == CONTROL_PLANE:
-        wait = await api_server(coordinator, host, version) or await etcd(coordinator, host)
-    return wait or await kubelet(coordinator, host, version)
+        wait = await api_server_blocker(coordinator, host, version) or await etcd_blocker(coordinator, host)
+    return wait or await kubelet_blocker(coordinator, host, version)
 
 
-async def keys_applied(coordinator: Coordinator, host: str) -> str:
+async def keys_blocker(coordinator: Coordinator, host: str) -> str:
     """Check that the host is healthy and that all its components use the current keys and certificates."""
     version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(host))
-    return await node(coordinator, host, version) or certificates(coordinator, host)
+    return await node_blocker(coordinator, host, version) or certificates_blocker(coordinator, host)
 
 
-async def stable(coordinator: Coordinator, name: str, version: str) -> str:
+async def stability_blocker(coordinator: Coordinator, name: str, version: str) -> str:
     """Check that the host runs `version` and has been healthy for SETTLED_S. Raises Unavailable."""
     try:
-        wait = await node(coordinator, name, version)
+        wait = await node_blocker(coordinator, name, version)
     except Unavailable:
         coordinator.timers.reset("healthy", name)
         raise

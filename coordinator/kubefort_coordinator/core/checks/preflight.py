@@ -14,6 +14,7 @@ from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import artifacts_for
 from kubefort_coordinator.core.state.records import HostRecord
@@ -162,7 +163,7 @@ async def _ask(coordinator: Coordinator, host: HostRecord, version: str, timeout
     """Run the checks on one node."""
     cluster = coordinator.records.require_cluster().cluster
     artifacts = artifacts_for(cluster, host, coordinator.publisher.artifacts(version, host))
-    return await coordinator.remote_checks.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)
+    return await coordinator.questions.preflight.ask(host.name, Upgrade(version, artifacts, "artifacts"), timeout)
 
 
 async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]:
@@ -172,7 +173,7 @@ async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]
     """
     names = [host.name for host in coordinator.hosts.control_planes()]
     answers = await fan_out(
-        names, lambda name: coordinator.remote_checks.ask(name, vip, RESPONSE_TIMEOUT_S), timeout=None
+        names, lambda name: coordinator.questions.preflight.ask(name, vip, RESPONSE_TIMEOUT_S), timeout=None
     )
     for error in answers.failures.values():
         raise error
@@ -187,7 +188,7 @@ async def of_bgp(coordinator: Coordinator, settings: Mapping[str, Bgp]) -> list[
     """Check that each host can use its new BGP settings. One that does not answer in time gets a warning."""
 
     def ask(name: str) -> Awaitable[tuple[Check, ...]]:
-        return coordinator.remote_checks.ask(name, settings[name], WORKER_TIMEOUT_S)
+        return coordinator.questions.preflight.ask(name, settings[name], WORKER_TIMEOUT_S)
 
     connected = [name for name in settings if coordinator.sessions.session(name).connections]
     answers = await fan_out(connected, ask, timeout=None, at_once=AT_ONCE, total=TOTAL_TIMEOUT_S)

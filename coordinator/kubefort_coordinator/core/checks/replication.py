@@ -1,7 +1,7 @@
 """Decide whether every control-plane host runs a coordinator, and say what that means for those who join.
 
 The setting `store` is what the operator wants. A self-upgrade, an etcd restore, a takeover and the removal of hosts
-leave etcd without changing it, and controllers/replicas.py returns there.
+leave etcd without changing it, and features.replication.replicas returns there.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from kubefort.model import reasons
 from kubefort.model.cluster import Cluster
 from kubefort.model.coordinators import MIN_CONTROL_PLANES, notice
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.self_upgrade.result import version_of
 
 COPY_TIMEOUT_S = 600.0
 
@@ -45,7 +45,7 @@ def blocker(coordinator: Coordinator) -> str:
         if stacked and host.etcd is None:
             return f"{host.name} to rejoin etcd"
         # An older coordinator may be unable to read what a newer one writes.
-        if host.self_upgrade is not None or version_of(coordinator, host.name) != kubefort.__version__:
+        if host.self_upgrade is not None or coordinator.sessions.version_of(host.name) != kubefort.__version__:
             return f"{host.name} to run Kubefort {kubefort.__version__}"
     return ""
 

@@ -10,6 +10,7 @@ from kubefort.model.cluster import ContainerRuntime
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.status import RuntimeStatus
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util.text import format_names

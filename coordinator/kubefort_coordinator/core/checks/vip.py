@@ -6,6 +6,7 @@ from kubefort.kubeadm.addresses import canonical
 from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
+
 from kubefort_coordinator.core.checks.bgp_peers import not_established
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord

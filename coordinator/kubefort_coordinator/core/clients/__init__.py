@@ -1,1 +1,1 @@
-"""Clients of etcd, the Kubernetes API and S3."""
+"""Clients of etcd and the Kubernetes API."""

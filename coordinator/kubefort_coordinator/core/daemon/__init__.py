@@ -1,1 +1,1 @@
-"""The coordinator process: gRPC listeners, leader election, replication, backup and restore."""
+"""The server: its gRPC ports, and the loops that run while it serves."""

@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc.aio
 from kubefort.errors import KubefortError
+
 from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.api.transport.limits import KIB, Limits
 from kubefort_coordinator.core.api.transport.listener import Listener

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import grpc
+
 from kubefort_coordinator.core.context import Coordinator
 
 

@@ -10,6 +10,7 @@ from kubefort.kubeadm.certificates import Certificate
 from kubefort.kubeadm.certificates import CertificateAuthority as CAName
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_for
+
 from kubefort_coordinator.core.desired import key_versions
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import Pki

@@ -8,6 +8,7 @@ from datetime import datetime, timezone
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Stage
+
 from kubefort_coordinator.core.desired.render import reaches, running_version
 from kubefort_coordinator.core.state.records import HostRecord, OperationRecord, Records
 

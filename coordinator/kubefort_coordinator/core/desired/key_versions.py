@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kubefort.model.keys import SECRETS, SIGNING, STEPS, Key, KeyStep
+
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 
 KEY_OF: dict[str, Key] = {secret: key for key, secrets in SECRETS.items() for secret in secrets}

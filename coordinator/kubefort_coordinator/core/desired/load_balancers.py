@@ -9,6 +9,7 @@ from kubefort.kubeadm.addresses import API_PORT, LOOPBACK, host_port, public_por
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
 from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerKind
+
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 
 

@@ -18,6 +18,7 @@ from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import Artifact, NodeSpec, Stage
 from kubefort.model.status import Facts
 from kubefort.system import log
+
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.desired import key_versions, version_overrides
 from kubefort_coordinator.core.desired.render import (

@@ -27,6 +27,7 @@ from kubefort.model.cluster import (
 from kubefort.model.host_files import files_for
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
+
 from kubefort_coordinator.core.desired.key_versions import rotated_keys, rotating_keys
 from kubefort_coordinator.core.desired.load_balancers import balancer_mode, balancer_of
 from kubefort_coordinator.core.desired.service_addresses import SERVICE_FIELDS, with_addresses_of

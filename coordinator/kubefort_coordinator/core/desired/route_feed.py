@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 
 from kubefort.model.routes import RouteTable, RouteUpdate, difference, digest_of, encode_update
+
 from kubefort_coordinator.core.desired.routes import PodRoutes
 from kubefort_coordinator.core.state.records import Records
 

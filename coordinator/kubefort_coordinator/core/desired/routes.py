@@ -8,6 +8,7 @@ import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster
 from kubefort.model.routes import pack_route
+
 from kubefort_coordinator.core.desired.render import peer_of, reaches
 from kubefort_coordinator.core.state.records import HostRecord, Records
 

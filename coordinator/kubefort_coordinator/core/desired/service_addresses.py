@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from kubefort.model.service_addresses import MAX_ANNOUNCERS, ServiceAddress, in_pool
 from kubefort.model.spec import NodeSpec, VipKey
+
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY
 from kubefort_coordinator.core.state.records import ClusterRecord
 

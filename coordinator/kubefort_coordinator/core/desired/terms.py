@@ -16,6 +16,7 @@ from collections.abc import Callable
 from kubefort.errors import Refused
 from kubefort.model.routes import RouteTable
 from kubefort.model.spec import NodeSpec
+
 from kubefort_coordinator.core.desired.publisher import Publisher
 from kubefort_coordinator.core.desired.render import HOST_OWNED_FIELDS, changed_since
 from kubefort_coordinator.core.desired.route_feed import RouteFeed
@@ -26,7 +27,7 @@ _NO_ROUTES = RouteTable(0, "")
 _NEVER_REVERTED = {"spec", "stage", "artifacts", "upgrade", "secrets", "key_versions", "rotating_keys"}
 
 
-class Fencing:
+class Terms:
     """Track diverged hosts. The state is in memory only, because every handshake rebuilds it."""
 
     def __init__(
@@ -46,7 +47,7 @@ class Fencing:
     ) -> None:
         """Compare the term and generation in an agent's hello with the published spec.
 
-        `held` is the host's spec, or None if it has none or it cannot be decoded. Fencing does not depend on it.
+        `held` is the host's spec, or None if it has none or it cannot be decoded. Terms does not depend on it.
         `routes` has the version and digest of its route table.
         Raises Refused if the host has a higher term, which means that this coordinator has been superseded.
 
@@ -109,6 +110,16 @@ class Fencing:
     def _routes_differ(self, name: str) -> bool:
         """Return whether the host knows of a join or a removal that the backup lacks. Its routes must then stay."""
         return self._newer_routes.get(name, self._feed.table.digest) != self._feed.table.digest
+
+    def require_current_keys(self) -> None:
+        """Raise Refused if a control-plane host may have keys that a restored coordinator has yet to learn."""
+        self._records.require_confirmed()
+        for host in self._records.control_plane_hosts():
+            if host.key_hashes and self.diverged_fields(host.name):
+                raise Refused(
+                    f"{host.name} has diverged from the restored coordinator state, and may have newer keys",
+                    f"run `kfctl coordinator force-sync {host.name}` first",
+                )
 
     def blocker(self, name: str) -> str:
         """Describe the operator decision that a diverged host waits for. Return "" for any other host."""

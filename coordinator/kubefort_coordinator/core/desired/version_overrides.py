@@ -15,6 +15,7 @@ from kubefort.model import runtimes
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Artifact, minor_of
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 
 PARTS = {

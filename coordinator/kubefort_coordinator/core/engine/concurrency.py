@@ -1,50 +1,77 @@
-"""Decide what happens to a new operation while another runs. docs/reference/operation-concurrency.md has the table."""
+"""Decide what happens to a new operation while another one runs, from what each of them needs.
+
+Two operations conflict if one needs something to itself that the other needs at all. The resources are:
+
+    cluster      the cluster as it exists         host          everything on a host
+    members      the list of hosts                host/cordon   whether its node is schedulable
+    removals     the right to remove a host       host/labels   its labels and taints
+    vip          where the virtual IP is
+    cordons      which nodes are schedulable
+
+A resource whose name starts with "host" exists once for each host. docs/reference/operation-concurrency.md has the
+table that follows from all this.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Literal, Protocol, cast, get_args
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from typing import Literal
 
 Interruption = Literal["concurrent", "queue", "refuse", "interrupt"]
 """concurrent: both run (steps that must not overlap set Phase.exclusive); queue: the new operation waits; refuse: the
 new operation does not start; interrupt: the running operation is aborted."""
 
-TABLE = """\
-| running / new | bootstrap | join | reset | upgrade | rolling | vip | drain | cordon | label | snapshot | restore | power |
-|---|---|---|---|---|---|---|---|---|---|---|---|---|
-| bootstrap | refuse | queue | refuse | refuse | refuse | refuse | queue | queue | queue | concurrent | refuse | concurrent |
-| join | refuse, concurrent | queue, concurrent | interrupt, concurrent | refuse | refuse | concurrent | queue, concurrent | queue, concurrent | queue, concurrent | concurrent | interrupt | concurrent |
-| reset | refuse | queue | interrupt, queue | refuse | refuse | queue | refuse, concurrent | refuse, concurrent | refuse, concurrent | concurrent | interrupt | concurrent |
-| upgrade | refuse | queue | refuse | refuse | refuse | refuse | refuse | refuse | concurrent | concurrent | interrupt | concurrent |
-| rolling | refuse | queue | refuse | refuse | refuse | refuse | concurrent | concurrent | concurrent | concurrent | interrupt | concurrent |
-| vip | refuse | concurrent | interrupt | queue | queue | queue | concurrent | concurrent | concurrent | concurrent | interrupt | concurrent |
-| drain | refuse | queue, concurrent | interrupt, concurrent | refuse | concurrent | concurrent | interrupt, concurrent | interrupt, concurrent | concurrent | concurrent | interrupt | concurrent |
-| cordon | queue | queue, concurrent | queue, concurrent | queue | concurrent | concurrent | queue, concurrent | queue, concurrent | concurrent | concurrent | interrupt | concurrent |
-| label | queue | queue, concurrent | queue, concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | queue, concurrent | concurrent | interrupt | concurrent |
-| snapshot | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent |
-| restore | refuse | queue | queue | refuse | refuse | queue | queue | queue | queue | concurrent | refuse | concurrent |
-| power | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | concurrent | refuse, concurrent |
-"""  # noqa: E501
-"""If a cell has two values, the first applies if both operations affect the same host, and the second otherwise."""
+Time = IntEnum("Time", "SECONDS MINUTES HOURS")
+Urgency = IntEnum("Urgency", "NONE CORDON REMOVAL RESTORE")
 
 
-class Policy(Protocol):
-    """Decide what happens to a new operation of kind `new` while one of kind `running` runs."""
+@dataclass(frozen=True)
+class Needs:
+    """What a kind of operation needs, and how it behaves in a conflict.
 
-    def __call__(self, running: str, new: str, *, same_host: bool) -> Interruption: ...
+    Attributes:
+        name: Its row and column in the documentation.
+        exclusive, shared: The resources that it needs to itself, and those that it can share.
+        after: The resources that it does not hold, but that no operation may have to itself when it starts.
+        urgency, yields_to: A new operation aborts a running one that yields to its urgency or to a lower one.
+        lasts, waits: Otherwise it is queued if it waits as long as the running one lasts, and else refused.
+    """
+
+    name: str
+    exclusive: tuple[str, ...] = ()
+    shared: tuple[str, ...] = ()
+    after: tuple[str, ...] = ()
+    urgency: Urgency = Urgency.NONE
+    yields_to: Urgency | None = Urgency.RESTORE
+    lasts: Time = Time.MINUTES
+    waits: Time = Time.MINUTES
 
 
-def _read(table: str) -> Mapping[tuple[str, str], tuple[Interruption, Interruption]]:
-    """Parse the table into (running, new) → (result on the same host, result on different hosts)."""
-    heading, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
-    found = {}
-    for running, *cells in lines:
-        for new, cell in zip(heading[1:], cells, strict=True):
-            words = [cast(Interruption, word) for word in cell.split(", ")]
-            if not {*words} <= {*get_args(Interruption)}:
-                raise AssertionError(f"{running}, {new}: {cell}")
-            found[running, new] = (words[0], words[-1])
-    return found
+NOTHING = Needs("other")
+"""For what disturbs no operation, and for what any other operation may be waiting for."""
+BOOTSTRAP = Needs("bootstrap", ("cluster", "host"), yields_to=None, lasts=Time.HOURS, waits=Time.SECONDS)
+JOIN = Needs("join", ("host",), ("members",), ("cluster", "removals"), yields_to=Urgency.REMOVAL, waits=Time.HOURS)
+"""A host can stall its own join, so a join keeps neither a bootstrap nor the removal of another host from starting."""
+RESET = Needs(
+    "reset", ("host", "removals", "vip"), ("cluster", "members"), urgency=Urgency.REMOVAL, yields_to=Urgency.REMOVAL
+)
+ROLLING = Needs("rolling", ("members", "vip"), ("cluster",), lasts=Time.HOURS, waits=Time.SECONDS)
+UPGRADE = replace(ROLLING, name="upgrade", exclusive=(*ROLLING.exclusive, "cordons"))
+"""A rollout that drains nodes."""
+VIP = Needs("vip", ("vip",), ("cluster",), yields_to=Urgency.REMOVAL, lasts=Time.SECONDS)
+CORDON = Needs("cordon", ("host/cordon",), ("cluster", "host", "cordons"), urgency=Urgency.CORDON, lasts=Time.SECONDS)
+DRAIN = replace(CORDON, name="drain", yields_to=Urgency.CORDON, lasts=Time.MINUTES)
+LABEL = Needs("label", ("host/labels",), ("cluster", "host"), lasts=Time.SECONDS)
+RESTORE = Needs("restore", ("cluster", "members"), urgency=Urgency.RESTORE, yields_to=None, waits=Time.SECONDS)
 
 
-INTERRUPTIONS = _read(TABLE)
+def interruption(running: Needs, new: Needs, *, same_host: bool) -> Interruption:
+    """Return what happens to a new operation. `same_host`: the two have a host in common."""
+    contested = {*running.exclusive} & {*new.exclusive, *new.shared, *new.after} | {*running.shared} & {*new.exclusive}
+    if not any(same_host or not each.startswith("host") for each in contested):
+        return "concurrent"
+    replaces = same_host or new != running  # the removal of one host does not abort that of another
+    if running.yields_to is not None and new.urgency >= running.yields_to and replaces:
+        return "interrupt"
+    return "queue" if running.lasts <= new.waits else "refuse"

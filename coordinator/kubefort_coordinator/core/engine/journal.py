@@ -11,6 +11,7 @@ from kubefort.model.document import Document, encode
 from kubefort.model.operation import PhaseState
 from kubefort.model.phases import with_phases
 from kubefort.model.text import printable_lines
+
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records import OperationRecord, Records
 
@@ -52,7 +53,7 @@ def find_same(records: Records, kind: str, arguments: Document) -> OperationReco
     return next((each for each in started if comparable(each.arguments) == wanted), None)
 
 
-def outdated(records: Records, record: OperationRecord) -> str:
+def resume_blocker(records: Records, record: OperationRecord) -> str:
     """Return why an operation cannot be resumed, or "": nothing is left, or a later operation replaced it."""
     if not record.deferred and all(phase.status == "done" for phase in record.state.phases):
         return f"it has no phases left to run (status: {record.state.status})"

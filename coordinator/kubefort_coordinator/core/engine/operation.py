@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Generic, TypeVar
+
+from kubefort.model.document import Document
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
+from kubefort_coordinator.core.engine.concurrency import NOTHING, Interruption, Needs
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records import OperationRecord
 
+A = TypeVar("A", bound=Document)
 
-async def _nothing(arguments: Any, coordinator: Coordinator) -> tuple[str, ...]:
+
+async def _nothing(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
     return ()
 
 
-async def _needed(arguments: Any, coordinator: Coordinator) -> bool:
+async def _needed(arguments: Document, coordinator: Coordinator) -> bool:
     return False
 
 
@@ -24,8 +30,8 @@ async def _ready(coordinator: Coordinator) -> None:
 
 
 @dataclass(frozen=True)
-class OperationType:
-    """A type of operation.
+class OperationType(Generic[A]):
+    """A type of operation, with arguments of type A.
 
     Attributes:
         name: The `kind` of its requests, which is also the prefix of its operation IDs.
@@ -33,6 +39,7 @@ class OperationType:
         title: Returns the description that operators see.
         hosts: Returns the hosts that the operation affects.
         phases: Returns the phases, in order.
+        needs: What it needs to itself, which decides what may run at the same time.
         precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
         live_check: Does the work of `check` and `satisfied` that requires a query, for an operator's request.
         resolve: Returns the arguments to journal, with the hosts and their order filled in. Changes nothing.
@@ -42,7 +49,7 @@ class OperationType:
         resumed_by_request: Returns whether an identical request resumes a stopped operation, or starts a new one.
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
-        preempts: Returns whether the new operation aborts a running one, whatever the concurrency table says.
+        preempts: Returns whether the new operation aborts a running one, whatever their needs are.
         skips_queue: Returns whether an operation (the first) starts at once instead of queueing behind another one.
         preemptible: Returns whether a running operation is aborted for a new one that it would otherwise forbid.
         ended: Updates the coordinator state when the operation ends, whether or not it succeeded.
@@ -52,23 +59,35 @@ class OperationType:
     """
 
     name: str
-    arguments: type[Any]
-    title: Callable[[Any], str]
-    hosts: Callable[[Any], tuple[str, ...]]
-    phases: Callable[[Any, Coordinator], tuple[Phase, ...]]
+    arguments: type[A]
+    title: Callable[[A], str]
+    hosts: Callable[[A], tuple[str, ...]]
+    phases: Callable[[A, Coordinator], tuple[Phase, ...]]
+    needs: Needs = NOTHING
     precheck: Callable[[Coordinator], Awaitable[None]] = _ready
-    live_check: Callable[[Any, Coordinator], Awaitable[bool]] = _needed
-    resolve: Callable[[Any, Coordinator], Any] = lambda arguments, coordinator: arguments
-    satisfied: Callable[[Any, Coordinator], bool] = lambda arguments, coordinator: False
-    check: Callable[[Any, Coordinator], None] = lambda arguments, coordinator: None
-    begin: Callable[[Any, Coordinator], None] = lambda arguments, coordinator: None
+    live_check: Callable[[A, Coordinator], Awaitable[bool]] = _needed
+    resolve: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
+    satisfied: Callable[[A, Coordinator], bool] = lambda arguments, coordinator: False
+    check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
+    begin: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     resumed_by_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
-    preempts: Callable[[Any, OperationRecord], bool] = lambda arguments, running: False
+    preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False
     skips_queue: Callable[[OperationRecord, OperationRecord], bool] = lambda own, ahead: False
     preemptible: Callable[[OperationRecord, Coordinator], bool] = lambda running, coordinator: False
     ended: Callable[[Coordinator], None] = lambda coordinator: None
-    warnings: Callable[[Any, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
-    live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing
-    details: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] = _nothing
+    warnings: Callable[[A, Coordinator], tuple[str, ...]] = lambda arguments, coordinator: ()
+    live_warnings: Callable[[A, Coordinator], Awaitable[tuple[str, ...]]] = _nothing
+    details: Callable[[A, Coordinator], Awaitable[tuple[str, ...]]] = _nothing
+
+
+Kinds = Mapping[str, OperationType[Any]]
+"""Types of operation, by name."""
+
+
+def interruption(kinds: Kinds, running: str, new: str, *, same_host: bool) -> Interruption:
+    """Return what happens to a new operation while another one runs. An unknown kind is queued, or waited for."""
+    if running not in kinds or new not in kinds:
+        return "queue"
+    return concurrency.interruption(kinds[running].needs, kinds[new].needs, same_host=same_host)

@@ -6,15 +6,17 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Generic
 
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.document import Document, encode
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.text import printable_lines
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine.operation import A
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import OperationRecord
 from kubefort_coordinator.core.util import off_loop
@@ -24,7 +26,7 @@ from kubefort_coordinator.core.util import off_loop
 class Steps:
     """A planner's result: `operations` as (kind, arguments), in order. See Plan for the other fields.
 
-    Only the first kind is checked against the concurrency table. A later one waits for a conflicting operation.
+    Only the first kind is checked against the running operations. A later one waits for a conflicting operation.
     """
 
     operations: tuple[tuple[str, Document], ...]
@@ -33,7 +35,7 @@ class Steps:
 
 
 @dataclass(frozen=True)
-class Planner:
+class Planner(Generic[A]):
     """A kind of request that needs several operations.
 
     Attributes:
@@ -45,15 +47,15 @@ class Planner:
     """
 
     name: str
-    arguments: type[Any]
-    plan: Callable[[Any, Coordinator], Steps]
-    identity: Callable[[Any], bytes] = encode
+    arguments: type[A]
+    plan: Callable[[A, Coordinator], Steps]
+    identity: Callable[[A], bytes] = encode
     predictable: bool = False
     precheck: Callable[[Coordinator], Awaitable[None]] | None = None
-    live_warnings: Callable[[Any, Coordinator], Awaitable[tuple[str, ...]]] | None = None
+    live_warnings: Callable[[A, Coordinator], Awaitable[tuple[str, ...]]] | None = None
 
 
-async def preview(planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator) -> Plan:
+async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator) -> Plan:
     """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
     steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
     states: list[OperationState] = []
@@ -78,9 +80,7 @@ async def preview(planner: Planner, arguments: Document, runner: Runner, coordin
     return Plan(tuple(states), differences, steps.warnings)
 
 
-def start(
-    planner: Planner, arguments: Document, runner: Runner, coordinator: Coordinator, requested_by: str = ""
-) -> Plan:
+def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator, requested_by: str = "") -> Plan:
     """Journal all operations of the plan in one transaction. Raises Refused or InvalidInput before changing anything.
 
     If the same request is running, return its unfinished operations. If it has stopped, plan again, because the cluster

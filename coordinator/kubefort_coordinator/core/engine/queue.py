@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import msgspec
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.state.records import OperationRecord, Records
@@ -99,5 +100,5 @@ def drop_outdated(coordinator: Coordinator) -> None:
             continue
         before = records.require_operation(record.state.after)
         stopped = before.state.status not in ("running", "succeeded")
-        if journal.outdated(records, record) or (stopped and journal.outdated(records, before)):
+        if journal.resume_blocker(records, record) or (stopped and journal.resume_blocker(records, before)):
             drop_after(coordinator, before.state.id)

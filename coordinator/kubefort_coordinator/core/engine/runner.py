@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
@@ -16,10 +16,10 @@ from kubefort.model.operation import OperationState
 from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
-from kubefort_coordinator.core.engine.concurrency import Policy
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import Kinds, OperationType, interruption
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records import OperationRecord
@@ -34,17 +34,17 @@ change, so a phase that looks at all hosts would otherwise look at each of them 
 
 
 class Runner:
-    """Runs operations in the order in which they were started or resumed, concurrently if the policy allows it.
+    """Runs operations in the order in which they were started or resumed, concurrently if their needs allow it.
 
     A queued operation reports which one it waits for. The start and end of each phase are journalled; what a phase
     waits for is kept only in memory. For operations that were requested together, see engine.queue.
     """
 
-    def __init__(self, coordinator: Coordinator, kinds: Mapping[str, OperationType], policy: Policy) -> None:
+    def __init__(self, coordinator: Coordinator, kinds: Kinds) -> None:
         self._coordinator = coordinator
         self._records = coordinator.records
         self._kinds = kinds
-        self._policy = policy
+        self._policy = partial(interruption, kinds)
         self._progress = Progress()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._trimmer = memory.Trimmer()
@@ -52,7 +52,7 @@ class Runner:
 
     # Operator requests
 
-    def kind(self, name: str) -> OperationType:
+    def kind(self, name: str) -> OperationType[Any]:
         """Return the kind of operation with this name. Raises InvalidInput if there is none."""
         if name not in self._kinds:
             raise InvalidInput(f"unknown kind of operation {name!r}", f"choose from {', '.join(sorted(self._kinds))}")
@@ -74,6 +74,10 @@ class Runner:
         """
         kind = self.kind(kind_name)
         arguments = kind.resolve(arguments, self._coordinator)
+
+        def preempts(running: OperationRecord) -> bool:
+            return kind.preempts(arguments, running, self._coordinator)
+
         same = journal.find_same(self._records, kind_name, arguments)
         if same is not None and replace_failed:
             self.abort(same.state.id)
@@ -81,16 +85,16 @@ class Runner:
             if same.state.status == "running":
                 return self.state(same.state.id)
             resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
-            if resumable and not journal.outdated(self._records, same):
+            if resumable and not journal.resume_blocker(self._records, same):
                 with self._records.transaction():
-                    for running in filter(partial(kind.preempts, arguments), self._running()):
+                    for running in filter(preempts, self._running()):
                         self.abort(running.state.id)
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
                     return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
         if kind.satisfied(arguments, self._coordinator):
             return OperationState("", kind_name, kind.title(arguments), "succeeded", ())
-        interrupted = self._check_conflicts(kind_name, kind.hosts(arguments), partial(kind.preempts, arguments))
+        interrupted = self._check_conflicts(kind_name, kind.hosts(arguments), preempts)
         state = OperationState(
             id=journal.new_id(self._records, kind_name),
             kind=kind_name,
@@ -120,7 +124,7 @@ class Runner:
         record = self._records.require_operation(id)
         if record.state.status == "running":
             return self.state(id)
-        if why := journal.outdated(self._records, record):
+        if why := journal.resume_blocker(self._records, record):
             raise Refused(f"cannot resume {id}: {why}", "run `kfctl operation list` to see all operations")
         if queue.is_blocked(self._records, record):
             with self._records.transaction():
@@ -189,7 +193,7 @@ class Runner:
             msgspec.structs.replace(
                 record.state,
                 superseded_by=journal.superseded_by(record, records),
-                resumable=not journal.outdated(self._records, record),
+                resumable=not journal.resume_blocker(self._records, record),
             )
             if record.state.status in _RESUMABLE
             else self._with_waiting(record.state)
@@ -276,7 +280,7 @@ class Runner:
                 interrupted.append(running.state.id)
         return interrupted
 
-    def _start(self, kind: OperationType, arguments: Document, state: OperationState, request: str = "") -> None:
+    def _start(self, kind: OperationType[Any], arguments: Document, state: OperationState, request: str = "") -> None:
         """Record what the operation changes when it begins, and journal it with its phases."""
         with self._coordinator.publisher.transaction():
             kind.begin(arguments, self._coordinator)
@@ -284,7 +288,7 @@ class Runner:
             record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
             self._records.put_operation(record)
 
-    def _start_deferred(self, kind: OperationType, record: OperationRecord) -> None:
+    def _start_deferred(self, kind: OperationType[Any], record: OperationRecord) -> None:
         arguments = kind.resolve(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
         kind.check(arguments, self._coordinator)
         state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))

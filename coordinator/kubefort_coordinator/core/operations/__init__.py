@@ -1,1 +1,1 @@
-"""Operations, one package per feature, each with the phases that only it uses."""
+"""Bootstrap a cluster, join and reset hosts, and upgrade Kubernetes."""

@@ -12,12 +12,15 @@ from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.model.operation import BootstrapArguments
 from kubefort.model.removed_flags import unknown
 from kubefort.model.spec import VipKey
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.desired.version_overrides import require_etcd_flags
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations import stored_files
@@ -27,11 +30,6 @@ from kubefort_coordinator.core.phases.nodes import CompleteBootstrap, RegisterNo
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.state.records import ClusterRecord
-from kubefort_coordinator.features.addons import charts
-from kubefort_coordinator.features.addons.phases import install_phases
-from kubefort_coordinator.features.health.phases import WaitForPods, final_check
-from kubefort_coordinator.features.replication import store
-from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
 
 NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause")
 
@@ -43,14 +41,14 @@ def entries(arguments: BootstrapArguments) -> tuple[HostEntry, ...]:
     return (first or HostEntry(arguments.first, CONTROL_PLANE), *others)
 
 
-def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
+def phases(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     expected = entries(arguments)
     all_hosts = tuple(each.name for each in expected)
     first = arguments.first
     others = tuple(each.name for each in expected if each.role == CONTROL_PLANE and each.name != first)
     workers = tuple(each.name for each in expected if each.role == WORKER)
-    addons = install_phases(arguments.cluster.all_addons)
-    checks = (final_check(arguments.cluster, all_hosts), WaitForPods(hosts=all_hosts))
+    addons = feature.phases(coordinator, hooks.Install(arguments.cluster))
+    checks = feature.phases(coordinator, hooks.Verify(arguments.cluster, all_hosts))
     # The cluster is complete before its add-ons are, so that `kfctl apply` can fix one that fails.
     last = (
         (CompleteBootstrap(), *addons, RegisterNodes(hosts=all_hosts), *checks)
@@ -72,7 +70,7 @@ def phases(arguments: BootstrapArguments, _: Coordinator) -> tuple[Phase, ...]:
         RegisterNodes(hosts=all_hosts, before_addons=bool(addons)),
         *((ApplyObjects(),) if others else ()),
         *last,
-        *(store.phases("etcd") if arguments.cluster.store == "etcd" else ()),
+        *feature.phases(coordinator, hooks.AfterBootstrap(arguments.cluster)),
     )
 
 
@@ -96,17 +94,13 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, n
     problems = [each for each in validate(arguments.cluster, entries(arguments), new=new) if each.severity == "error"]
     if problems:
         raise InvalidInput("; ".join(map(str, problems)), "fix cluster.yaml and check it with `kfctl config validate`")
-    require_no_host_address(coordinator, arguments.cluster.service_load_balancer)
-    if arguments.cluster.store == "etcd":
-        store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(arguments)))
     for given in arguments.cluster.certificate_authorities.values():
         external_ca.read(given)
     version = arguments.cluster.kubernetes_version
     if unsupported := unknown(arguments.cluster, version):
         raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
     coordinator.bundles.require_signed(version, arguments.cluster.trusted_keys)  # before any of its binaries runs
-    for addon in arguments.cluster.addons:
-        charts.require_installable(coordinator, arguments.cluster, addon)
+    feature.check(coordinator, arguments)
     require_known_flags(arguments.cluster, coordinator.bundles)
     require_etcd_flags(arguments.cluster, coordinator.bundles.get(version).etcd_version)
     artifacts = coordinator.bundles.artifacts(version)
@@ -168,6 +162,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="bootstrap",
     arguments=BootstrapArguments,
+    needs=concurrency.BOOTSTRAP,
     title=lambda arguments: f"Bootstrap {arguments.cluster.name} ({arguments.cluster.kubernetes_version})",
     hosts=lambda arguments: tuple(each.name for each in entries(arguments)),
     phases=phases,

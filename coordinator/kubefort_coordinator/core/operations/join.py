@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import JoinArguments
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd, StartControlPlane
@@ -13,8 +16,6 @@ from kubefort_coordinator.core.phases.hosts import PrepareHosts
 from kubefort_coordinator.core.phases.nodes import RegisterNode, RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.state.records import OperationRecord
-from kubefort_coordinator.features.health.phases import WaitForPods, final_check
-from kubefort_coordinator.features.restore.learn_phases import KeepRunningNode
 
 YIELDS_AFTER_S = 300.0
 """Seconds from its first start for which a worker's join can keep an upgrade or a rollout from starting."""
@@ -29,14 +30,13 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
     else:
         start, finish = (), ()
     return (
-        KeepRunningNode(hosts=(host,)),
+        *feature.phases(coordinator, hooks.BeforeJoin(host)),
         PrepareHosts(hosts=(host,)),
         *start,
         StartNodes(hosts=(host,)),
         RegisterNodes(hosts=(host,)),
         *finish,
-        final_check(record.cluster if record else None, (host,), joining=True),
-        WaitForPods(hosts=(host,), joining=True),
+        *feature.phases(coordinator, hooks.Verify(record.cluster if record else None, (host,), joining=True)),
     )
 
 
@@ -64,6 +64,7 @@ def preemptible(running: OperationRecord, coordinator: Coordinator) -> bool:
 OPERATION_TYPE = OperationType(
     name="join",
     arguments=JoinArguments,
+    needs=concurrency.JOIN,
     title=lambda arguments: f"Join {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,

@@ -12,7 +12,8 @@ from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, ResetArguments
-from kubefort.system.paths import SNAPSHOTS
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, transfer_leadership
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S, not_converged
@@ -26,6 +27,7 @@ from kubefort_coordinator.core.clients.etcd.quorum import (
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import balanced
 from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
@@ -34,16 +36,7 @@ from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.core.state.records import HostRecord, LabelsAndTaints, OperationRecord
-from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.backups import snapshots
-from kubefort_coordinator.features.replication.store_phases import MoveCoordinator
-from kubefort_coordinator.features.service_addresses.keys import mark_exposed
 
-ROLLOUTS = (
-    *("upgrade", "upgrade-component", "self-upgrade", "convert", "restart", "configure", "load-balancer"),
-    *("renew", "rotate", "rotate-fleet-ca", "store", "reboot", "addons", "repair-addons", "set-address"),
-)
-"""The kinds of operation in the rows "upgrade" and "rolling" of the concurrency table."""
 FORCE = "join another control-plane host first, or run `kfctl reset {} --force` to accept the risk"
 LAST_SPEC_S = 1.0
 """Seconds for which a forced reset waits for the host to confirm that it will clean up."""
@@ -154,9 +147,9 @@ class ResetHost(Phase):
         host = coordinator.records.host(self.host)
         if host is None:
             return DONE
-        # Collect the host's snapshots before they are deleted. An offline host deletes nothing.
-        if not self.force or coordinator.sessions.disconnected_for(self.host) <= OFFLINE_AFTER_S:
-            await snapshots.collect(coordinator, host)
+        is_offline = self.force and coordinator.sessions.disconnected_for(self.host) > OFFLINE_AFTER_S
+        if not is_offline and (wait := await feature.prepare(coordinator, hooks.Wipe(self.host))):
+            return Wait(wait)
         coordinator.publisher.update_host(self.host, stage="absent", paused_until=0.0)
         if self.force:
             return self._revoke(coordinator)
@@ -219,7 +212,7 @@ class DeleteHost(Phase):
                 self._keep_labels_and_taints(coordinator, host)
                 coordinator.records.delete_host(self.host)
                 if host.leaving:
-                    mark_exposed(coordinator)
+                    feature.notice(coordinator, hooks.HostRevoked(self.host))
                 coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
             if not coordinator.records.hosts():
                 coordinator.records.delete_cluster()
@@ -227,7 +220,7 @@ class DeleteHost(Phase):
             coordinator.pki.retire_cluster()
         elif host is not None and host.bmc:
             stored_files.prune(coordinator)
-        coordinator.power_readings.pop(self.host, None)
+        feature.notice(coordinator, hooks.HostRemoved(self.host))
         coordinator.sessions.forget(self.host)
         return DONE
 
@@ -252,11 +245,9 @@ def phases(arguments: ResetArguments, coordinator: Coordinator) -> tuple[Phase, 
     gone = force or bool(arguments.successor)
     record = coordinator.records.cluster()
     withdraws = record is not None and record.announces_vip and not gone
-    planes = [each.name for each in coordinator.hosts.control_planes("enrolled")]
-    has_coordinator = record is not None and record.store_epoch and host in planes
     return (
         *((DrainHost(host, arguments.drain, force),) if arguments.drain is not None else ()),
-        *((MoveCoordinator(host),) if has_coordinator else ()),
+        *feature.phases(coordinator, hooks.BeforeRemoval(host)),
         *((HandOverVirtualIP(host),) if withdraws else ()),
         *((DrainApiServer(host),) if balanced(record) and not gone else ()),
         RemoveEtcdMember(host, force),
@@ -289,7 +280,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
         _check_last(host, coordinator, force=arguments.force)
     if not arguments.force:
         _check_etcd(host, coordinator)
-        _check_snapshots(host, coordinator)
+        feature.check(coordinator, arguments)
     record = coordinator.records.cluster()
     others = any(each.name != host.name for each in coordinator.hosts.members())
     if record is None or arguments.force or not others or not record.cluster.endpoint:
@@ -311,15 +302,6 @@ def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
         return
     raise Refused(fault_tolerance_warning(host.name, len(rest), len(rest)), FORCE.format(host.name))
-
-
-def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
-    if names := snapshots.only_on(coordinator, host):
-        raise Refused(
-            f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",
-            f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`; "
-            f"to delete them instead, run `kfctl reset {host.name} --force`",
-        )
 
 
 def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator) -> None:
@@ -359,9 +341,11 @@ def _is_immediate(arguments: ResetArguments) -> bool:
     return arguments.force and arguments.drain is None
 
 
-def preempts(arguments: ResetArguments, running: OperationRecord) -> bool:
+def preempts(arguments: ResetArguments, running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether the reset aborts a rollout. Any host can stall one, which must not prevent its removal."""
-    return _is_immediate(arguments) and running.state.kind in ROLLOUTS
+    kinds = (kind for each in coordinator.features for kind in each.operations)
+    rollouts = (kind.name for kind in kinds if kind.needs in (concurrency.ROLLING, concurrency.UPGRADE))
+    return _is_immediate(arguments) and running.state.kind in ("upgrade", *rollouts)
 
 
 def skips_queue(own: OperationRecord, ahead: OperationRecord) -> bool:
@@ -377,7 +361,7 @@ def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, 
     return lost + tuple(
         f"the reset aborts {each.state.id} ({each.state.title}); to finish that, run its command again afterwards"
         for each in coordinator.records.operations()
-        if each.state.status == "running" and preempts(arguments, each)
+        if each.state.status == "running" and preempts(arguments, each, coordinator)
     )
 
 
@@ -405,6 +389,7 @@ def title(arguments: ResetArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="reset",
     arguments=ResetArguments,
+    needs=concurrency.RESET,
     title=title,
     hosts=lambda arguments: (arguments.host,),
     phases=phases,

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.model import document, host_files
 from kubefort.model.cluster import Cluster
 from kubefort.model.power import Bmc
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import FEATURE
 
 
 def require(coordinator: Coordinator, cluster: Cluster) -> None:
@@ -39,12 +42,11 @@ def prune(coordinator: Coordinator) -> None:
 
 
 def in_use(records: Records) -> set[str]:
-    """Return the secret names of the files that the cluster, a host, or an operation that may still run refers to."""
+    """Return the secret names of the files that the cluster, a host, a feature or an unfinished operation refers to."""
     unfinished = (each for each in records.operations() if each.state.status not in ("succeeded", "aborted"))
-    charts = [each.chart for each in records.addons()]
     texts = (
         records.cluster(),
-        charts,
+        [msgspec.Raw(body) for _, body in records.store.items(FEATURE)],
         [(host.fields, host.attempt, host.bmc) for host in records.hosts()],
         [each.arguments for each in unfinished],
     )

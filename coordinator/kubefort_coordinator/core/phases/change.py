@@ -17,6 +17,7 @@ from typing import ClassVar, cast
 
 import msgspec
 from kubefort.errors import Unavailable
+
 from kubefort_coordinator.core.checks import etcd_members, vip
 from kubefort_coordinator.core.checks.startup import StartupWatch
 from kubefort_coordinator.core.context import Coordinator
@@ -80,7 +81,7 @@ class ChangeHosts(BatchPhase):
         """Make the change safe, for example by draining the node."""
 
     @abstractmethod
-    async def health(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
         """Check that the host is healthy with its current spec, whether that is the changed or the reverted one."""
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
@@ -154,7 +155,7 @@ class ChangeHosts(BatchPhase):
     async def _watch(self, coordinator: Coordinator, name: str, *, reverted: bool) -> tuple[str, str]:
         """Return what to wait for, and why the host has failed if it has."""
         try:
-            wait, unavailable = await self.health(coordinator, name), False
+            wait, unavailable = await self.health_blocker(coordinator, name), False
         except Unavailable as error:
             wait, unavailable = error.message, True
         if not wait:

@@ -10,6 +10,7 @@ import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint
 from kubefort.model.spec import EtcdMembership
+
 from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, peer_url
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, NotInSync

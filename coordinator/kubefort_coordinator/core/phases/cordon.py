@@ -11,12 +11,13 @@ from kubefort.model.operation import DrainSettings
 from kubefort.model.rollout_defaults import DRAIN_TIMEOUT_S
 from kubefort.model.versions import parse
 from kubefort.system import log
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import version_of
 from kubefort_coordinator.core.state.records import Cordon, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
-from kubefort_coordinator.features.service_addresses.holders import move_away
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -70,6 +71,17 @@ async def release(coordinator: Coordinator, name: str) -> None:
         coordinator.publisher.update_host(name, cordon=None)
 
 
+async def return_to_service(coordinator: Coordinator, name: str) -> str:
+    """Uncordon a host that a rollout has changed, unless its pods are checked first.
+
+    Returns what to wait for, or "".
+    """
+    if any(each.state.status == "running" and name in each.worked for each in coordinator.records.operations()):
+        return await feature.prepare(coordinator, hooks.ReturnToService(name))
+    await release(coordinator, name)
+    return ""
+
+
 async def is_only_node(coordinator: Coordinator) -> bool:
     """Return whether the cluster has one node, so that its pods cannot move. Nodes that joined with kubeadm count."""
     return len(coordinator.hosts.members()) == 1 and len(await coordinator.kubernetes().list("Node")) == 1
@@ -88,12 +100,12 @@ async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -
 
 
 async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Evict the pods of a cordoned node, once its Service addresses have moved. Returns what to wait for, or "".
+    """Evict the pods of a cordoned node. Returns what to wait for, or "".
 
     Raises KubefortError if a pod must not be evicted, or if the drain times out and `settings.on_timeout` is "stop".
     It times out after NO_NODE_TIMEOUT_S if only another node could help.
     """
-    if wait := move_away(coordinator, name):
+    if wait := await feature.prepare(coordinator, hooks.Evict(name)):
         return wait
     kubernetes = coordinator.kubernetes()
     pods = await drain.pods_of(kubernetes, name)

@@ -8,6 +8,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operation import DrainSettings
+
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait

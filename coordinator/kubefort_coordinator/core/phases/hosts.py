@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import CONTROL_PLANE
+
 from kubefort_coordinator.core.checks import health_gates, host_health, pod_subnets, preflight, unchecked
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
@@ -76,7 +77,7 @@ class PreflightMembers(Phase):
         hosts = health_gates.participants(coordinator)  # a skipped host that reconnects cannot fail the upgrade
         offline = unchecked.offline_workers(coordinator, hosts)
         waits = [
-            host_health.healthy(coordinator, host.name)
+            host_health.health_blocker(coordinator, host.name)
             for host in hosts
             if host.role == CONTROL_PLANE
             or not (coordinator.sessions.session(host.name).connections or host.name in offline)

@@ -8,17 +8,17 @@ from typing import ClassVar
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import COMPLETE_PHASE
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.checks.vip import unannounced
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, lacks_plugin
 from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of, reaches
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases.control_plane import POLL_INTERVAL_S
 from kubefort_coordinator.core.state.records import HostRecord
-from kubefort_coordinator.features.health.network import lacks_plugin
-from msgspec.structs import replace
 
 
 @dataclass(frozen=True)

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import Refused
 from kubefort.model.removed_flags import in_version
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import node_of
-from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase
-from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.addons import own_objects as core
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class ApplyObjects(Phase):
             version,
         )
         await install(coordinator.kubernetes(), wanted)
-        core.remember(coordinator, map(core.ref_of, wanted))
+        feature.notice(coordinator, hooks.ObjectsInstalled(wanted))
         return DONE
 
 
@@ -59,36 +59,5 @@ class ApplyCoreComponents(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted = addon_objects(coordinator.records.require_cluster().cluster, coordinator.publisher.artifacts())
         await install(coordinator.kubernetes(), wanted)
-        core.remember(coordinator, map(core.ref_of, wanted))
-        return DONE
-
-
-@dataclass(frozen=True)
-class PutBackObjects(Phase):
-    """Create those of Kubefort's own objects that were deleted, and change none.
-
-    Without `permissions` it runs unattended, and a failure is a warning: the health check reports what is missing.
-    """
-
-    permissions: bool = False
-    name: ClassVar[str] = "put-back-objects"
-
-    @property
-    def title(self) -> str:
-        return "Put back the deleted objects of kube-proxy and CoreDNS" + ", and RBAC rules" * self.permissions
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        try:
-            await core.check(coordinator, coordinator.kubernetes())
-            refs = coordinator.core.missing if self.permissions else core.repairable(coordinator)
-            await core.put_back(coordinator, refs)
-        except KubefortError as error:
-            if self.permissions:
-                raise
-            coordinator.events.record(
-                "", "AddonRepairFailed", f"cannot put back objects: {error.message}", warning=True
-            )
-            return Done(f"cannot put back the objects: {error.message}")
-        if refs:
-            coordinator.events.record("", "AddonRepaired", f"put back {format_names([*map(str, refs)])}")
+        feature.notice(coordinator, hooks.ObjectsInstalled(wanted))
         return DONE

@@ -39,7 +39,7 @@ class Restart(ChangeHosts):
         return {} if restarts == host.restarts else {"restarts": restarts}
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
-        return await host_health.may_stop(coordinator, host.name, self.component)
+        return await host_health.stop_blocker(coordinator, host.name, self.component)
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return await host_health.started(coordinator, name, self.component)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.started_blocker(coordinator, name, self.component)

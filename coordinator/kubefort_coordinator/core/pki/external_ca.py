@@ -17,6 +17,7 @@ from kubefort.model.cluster import ProvidedCA
 from kubefort.model.overview import SigningRequest
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_matches, load_csr
+
 from kubefort_coordinator.core.state.records import CSRRecord, Records
 
 HINT = "run `kfctl certs csr --output-dir DIR`, have the CSRs signed, then run `kfctl certs import FILE...`"

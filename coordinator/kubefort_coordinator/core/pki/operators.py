@@ -7,8 +7,9 @@ import re
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.access import ROLES, OperatorRole, includes
 from kubefort.model.text import printable
-from kubefort_coordinator.core.state.records import OperatorRecord, Records
 from msgspec.structs import replace
+
+from kubefort_coordinator.core.state.records import OperatorRecord, Records
 
 KEYS_KEPT = 8
 """The number of keys that root on the coordinator's host can issue for one name before the oldest stops working."""

@@ -19,6 +19,7 @@ from kubefort.model.access import TOKEN_LIFETIME_S
 from kubefort.model.cluster import Role, Taint
 from kubefort.pki.ca import BACKDATED
 from kubefort.system import log
+
 from kubefort_coordinator.core.state.records import Records, TokenRecord
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 

@@ -11,6 +11,8 @@ from typing import ClassVar
 from kubefort.errors import Unavailable
 from kubefort.model import windows
 from kubefort.model.operation import GateName, GateSettings
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks import health_gates, host_health
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.context import Coordinator
@@ -18,7 +20,6 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, P
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.state.records import HealthBaseline, OperationRecord
 from kubefort_coordinator.core.util.text import format_names
-from msgspec.structs import replace
 
 POLL_INTERVAL_S = 2.0
 INITIAL_POLL_INTERVAL_S = 0.5
@@ -47,7 +48,7 @@ class CheckCluster(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
         checks = [check for name, check in health_gates.CONDITIONS.items() if name not in (*self.ignored, "pods")]
-        waits = [host_health.healthy(coordinator, host.name) for host in hosts]
+        waits = [host_health.health_blocker(coordinator, host.name) for host in hosts]
         if not any(waits):
             coordinator.node_sample.reset()
             waits = [await check(coordinator, HealthBaseline()) for check in checks]
@@ -192,7 +193,9 @@ class HealthGate(Phase):
         if wait := next(filter(None, await asyncio.gather(*checks)), ""):
             watch.healthy_since = None
             return wait
-        if self.settings.command and (wait := await health_gates.command(coordinator, self.settings, self.hosts)):
+        if self.settings.command and (
+            wait := await health_gates.command_blocker(coordinator, self.settings, self.hosts)
+        ):
             watch.healthy_since = None
             return wait
         counted, polled_at = "errors" not in ignored, coordinator.monotonic()
@@ -202,6 +205,10 @@ class HealthGate(Phase):
                 watch.requests = await health_gates.requests(coordinator)
         if polled_at - watch.healthy_since < self.settings.settle_s:
             return "the cluster to stay healthy"
-        wait = health_gates.errors(await health_gates.requests(coordinator), watch.requests, before) if counted else ""
+        wait = (
+            health_gates.errors_blocker(await health_gates.requests(coordinator), watch.requests, before)
+            if counted
+            else ""
+        )
         watch.healthy_since = None if wait else watch.healthy_since
         return wait

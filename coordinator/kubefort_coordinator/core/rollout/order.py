@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 
 from kubefort.model.cluster import CONTROL_PLANE
+
 from kubefort_coordinator.core.checks.vip import holders
 from kubefort_coordinator.core.context import Coordinator
 

@@ -18,13 +18,14 @@ from kubefort.model import bgp, windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import GateName, GateSettings, RolloutOptions
 from kubefort.model.rollout_defaults import MAX_GATE_SCRIPT
+
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, RecordProblems
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
 from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.health.connectivity.gate import CheckConnectivity, RecordConnectivity
 
 A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
@@ -84,11 +85,11 @@ def phases(
         elif gate.windows or gate.command:  # nothing has changed yet, so only the operator's own conditions apply
             own = msgspec.structs.replace(gate, settle_s=0.0, ignored=get_args(GateName))
             found.append(HealthGate("", batch, own, tolerant=True, done=done))
-        found += [RecordConnectivity(hosts=batch, done=done)] if checks_pods else []
+        found += feature.phases(coordinator, hooks.BeforeBatch(batch, done)) if checks_pods else ()
         if batch[0] in planes and SERVING.intersection(restarts):
             found += shift_traffic_phases(coordinator, batch[0], done)
         found += steps[batch]
-        found += [CheckConnectivity(hosts=batch, settings=options.gate)] if checks_pods else []
+        found += feature.phases(coordinator, hooks.AfterBatch(batch, options.gate)) if checks_pods else ()
         previous = batch
     return (*found, *before_workers, *after, HealthGate(settings=last, previous=previous, tolerant=not require_healthy))
 

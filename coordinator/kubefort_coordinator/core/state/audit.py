@@ -26,8 +26,9 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import decode, encode
 from kubefort.system import files, log
-from kubefort_coordinator.core.state.store import Store
 from msgspec.structs import replace
+
+from kubefort_coordinator.core.state.store import Store
 
 LOG = log.get("audit")
 

@@ -13,6 +13,7 @@ from kubefort.model.reasons import APPLIED
 from kubefort.model.status import Event
 from kubefort.model.text import one_line
 from kubefort.system import log
+
 from kubefort_coordinator.core.state.records import Records
 
 LOG = log.get("coordinator")

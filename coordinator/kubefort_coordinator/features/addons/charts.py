@@ -16,14 +16,15 @@ from kubefort.model.addons import HELM, Addon, Chart
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.system import paths
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.addons import content, helm, inventory, releases
 from kubefort_coordinator.features.addons.helm import Helm, HelmFailed
 from kubefort_coordinator.features.addons.inventory import MANAGED_BY_HELM, POLICY, SHIELDED
-from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef, Release
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef, Release
 from kubefort_coordinator.features.addons.releases import Revision
-from msgspec.structs import replace
 
 _DESCRIPTION = "Installed by Kubefort"
 _NO_RELEASE = "never"
@@ -118,8 +119,8 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
     api, records, chart = coordinator.kubernetes(), coordinator.records, await archive(coordinator, addon)
     record = content.record_of(coordinator, addon)
     if not addon.chart.path:
-        records.put_addon(
-            record := replace(record, chart=(addon.chart.artifact_name, coordinator.pki.store_file(chart)))
+        ADDON_TABLE.put(
+            records, record := replace(record, chart=(addon.chart.artifact_name, coordinator.pki.store_file(chart)))
         )
     history = await own_history(api, record)
     is_unchanged = await is_current(coordinator, api, addon, history)
@@ -132,7 +133,7 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
     record = await _observed(api, record, history)
     await _unshield_kept(api, record, history[-1])
     record = replace(record, release=record.release and replace(record.release, revision=history[-1].uid))
-    records.put_addon(record)
+    ADDON_TABLE.put(records, record)
     if is_unchanged:
         await recreate(api, record, await inventory.missing(api, record))
 
@@ -191,7 +192,7 @@ async def _upgrade(
     unwanted = [each for each in history if each.status.startswith("pending-")] if is_upgrade(history) else history
     known = record.release.first_deployed if record.release and unwanted != history else ""
     record = replace(record, release=Release(known))
-    coordinator.records.put_addon(record)
+    ADDON_TABLE.put(coordinator.records, record)
     for revision in unwanted:  # the objects stay, and helm adopts them because they name this release
         await api.delete("Secret", revision.secret, revision.namespace)
     await _prepare(coordinator, api, record, [ref for _, ref in await _located(api, record, objects)])
@@ -208,7 +209,7 @@ async def _upgrade(
             )
     except HelmFailed as error:
         history = await releases.history(api, record.namespace, record.name)
-        coordinator.records.put_addon(await _observed(api, record, history))
+        ADDON_TABLE.put(coordinator.records, await _observed(api, record, history))
         if api.server != server:
             raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
         if has_new_kinds and not history:  # Helm 4 does not wait for the CRDs that it has just created (helm#32671)
@@ -317,7 +318,7 @@ async def _prepare(
     if ("", "Namespace", "", record.namespace) in rendered:
         namespace |= {"annotations": inventory.release_marks(record), "labels": MANAGED_BY_HELM}
     await api.create_if_missing({"apiVersion": "v1", "kind": "Namespace", "metadata": namespace})
-    others = (each for each in coordinator.records.addons() if each.key != record.key)
+    others = (each for each in ADDON_TABLE.all(coordinator.records) if each.key != record.key)
     moving = {ref.identity for each in others for ref in (*each.objects, *each.stale)}
     for ref in (ref for identity, ref in rendered.items() if identity in moving):
         if (live := await inventory.metadata(api, ref)) and inventory.is_ours(coordinator.records, live):

@@ -19,14 +19,15 @@ from kubefort.model.addons import Addon
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.text import abridged, one_line
+
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.addons.records import AddonRecord
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord
 
 
 def record_of(coordinator: Coordinator, addon: Addon) -> AddonRecord:
     """Return the add-on's record, or an empty one if it has installed nothing yet."""
     empty = AddonRecord(addon.name, addon.namespace if addon.chart else "")
-    return coordinator.records.addon(empty.key) or empty
+    return ADDON_TABLE.get(coordinator.records, empty.key) or empty
 
 
 def using_endpoint(coordinator: Coordinator) -> list[Addon]:
@@ -38,7 +39,9 @@ def using_endpoint(coordinator: Coordinator) -> list[Addon]:
 def removed(coordinator: Coordinator, wanted: Iterable[Addon]) -> list[AddonRecord]:
     """Return the records of the add-ons other than `wanted`, in the order in which to remove them."""
     keys = {record_of(coordinator, each).key for each in wanted}
-    return sorted((each for each in coordinator.records.addons() if each.key not in keys), key=lambda r: -r.position)
+    return sorted(
+        (each for each in ADDON_TABLE.all(coordinator.records) if each.key not in keys), key=lambda r: -r.position
+    )
 
 
 def digest(addon: Addon) -> str:

@@ -12,12 +12,14 @@ from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import AddonOverview
 from kubefort.system.retry import within
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content, inventory, own_objects, releases
-from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef
-from msgspec.structs import replace
+from kubefort_coordinator.features.addons.memory import LastCheck
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
 
 REPAIR = "repair-addons"
 MIN_INTERVAL_S = 25.0
@@ -44,7 +46,7 @@ def _wanted(coordinator: Coordinator) -> tuple[Addon, ...]:
 
 
 async def check(coordinator: Coordinator, api: KubernetesClient) -> None:
-    """Update `coordinator.addon_drift` for the add-ons that are installed. Raises the client's errors."""
+    """Update LastCheck for the add-ons that are installed. Raises the client's errors."""
     found = {}
     for addon in _wanted(coordinator):
         record = content.record_of(coordinator, addon)
@@ -52,13 +54,13 @@ async def check(coordinator: Coordinator, api: KubernetesClient) -> None:
         if problem and content.record_of(coordinator, addon) == record:  # otherwise it was being installed
             found[addon.name] = problem
         elif record.from_backup and content.record_of(coordinator, addon) == record:
-            coordinator.records.put_addon(replace(record, from_backup=False))
-    coordinator.addon_drift = found
+            ADDON_TABLE.put(coordinator.records, replace(record, from_backup=False))
+    coordinator.memory(LastCheck).by_addon = found
 
 
 async def refresh(coordinator: Coordinator) -> None:
     """Run `check` if the API responds in time. `kfctl apply` must also work while it does not."""
-    if coordinator.records.addons():
+    if ADDON_TABLE.all(coordinator.records):
         with contextlib.suppress(KubefortError, TimeoutError):
             await within(CHECK_TIMEOUT_S, check(coordinator, coordinator.kubernetes()))
 
@@ -130,7 +132,7 @@ def pending(coordinator: Coordinator, addon: Addon) -> str:
     record = content.record_of(coordinator, addon)
     if not content.is_applied(coordinator.records.require_cluster().cluster, addon, record):
         return "update the API address" if record.applied == content.digest(addon) else "finish the installation"
-    if problem := coordinator.addon_drift.get(addon.name):
+    if problem := coordinator.memory(LastCheck).by_addon.get(addon.name):
         return f"repair ({problem.detail or 'changed outside Kubefort'})"
     if not record.ready:
         return "wait for its workloads"
@@ -149,12 +151,12 @@ def problems(coordinator: Coordinator) -> Iterator[Problem]:
     for each in overview(coordinator):
         if each.pending:
             unfinished = Problem(Reason.ADDON_FAILED, f"add-on {each.name} has pending changes", each.pending, _APPLY)
-            yield coordinator.addon_drift.get(each.name, unfinished)
+            yield coordinator.memory(LastCheck).by_addon.get(each.name, unfinished)
 
 
 async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
     """Return the arguments to recreate deleted objects. What a person or a restore changed is left to `kfctl apply`."""
-    records = coordinator.records.addons()
+    records = ADDON_TABLE.all(coordinator.records)
     interval = max(MIN_INTERVAL_S, SECONDS_PER_OBJECT * sum(len(each.objects) for each in records))
     lacks_core = bool(own_objects.repairable(coordinator))  # from the health checks
     if not lacks_core and (not records or coordinator.timers.elapsed("addon-check", "") < interval):
@@ -170,7 +172,7 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
         return None
     api, drifted = (
         coordinator.kubernetes(),
-        [each for each in _wanted(coordinator) if each.name in coordinator.addon_drift],
+        [each for each in _wanted(coordinator) if each.name in coordinator.memory(LastCheck).by_addon],
     )
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):  # look again: `addon_drift` is old if the API has not responded

@@ -13,10 +13,11 @@ from collections.abc import Iterable
 from kubefort.errors import KubefortError
 from kubefort.model.addons import POD_NETWORK
 from kubefort.model.document import Object
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.state.records import Records
-from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef
-from msgspec.structs import replace
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
 
 CREATED = "kubefort.io/created-by-addon"
 RELEASE_NAME, RELEASE_NAMESPACE = "meta.helm.sh/release-name", "meta.helm.sh/release-namespace"
@@ -112,7 +113,7 @@ def is_ours(records: Records, live: Object) -> bool:
     """Return whether an add-on created the object with this metadata."""
     if not (key := release_of(live)):
         return CREATED in annotations_of(live)
-    record = records.addon(key)
+    record = ADDON_TABLE.get(records, key)
     return record is not None and record.release is not None
 
 

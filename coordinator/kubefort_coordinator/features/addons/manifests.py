@@ -8,11 +8,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.addons import Addon
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed, Unexplained
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.addons import content, inventory
 from kubefort_coordinator.features.addons.inventory import CREATED, POLICY, RELEASE_NAME, RELEASE_NAMESPACE, SHIELDED
-from kubefort_coordinator.features.addons.records import ObjectRef
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
 _FIRST = ("Namespace", "CustomResourceDefinition")
 _CRD = "apiextensions.k8s.io/"
@@ -24,7 +25,7 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
     refs = await _refs(coordinator, api, addon)
     replaced = await replacements(coordinator, api, addon)
     ordered = sorted(refs, key=lambda ref: ref.kind not in _FIRST)
-    coordinator.records.put_addon(inventory.with_objects(content.record_of(coordinator, addon), ordered))
+    ADDON_TABLE.put(coordinator.records, inventory.with_objects(content.record_of(coordinator, addon), ordered))
     await _apply_all(coordinator, api, addon, refs, replaced)
 
 

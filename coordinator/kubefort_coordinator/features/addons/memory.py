@@ -1,8 +1,10 @@
-"""What the last check has seen of Kubefort's own Kubernetes objects. Kept in memory only; see cluster/addons/core."""
+"""What the last checks have seen of the add-ons, and of Kubefort's own Kubernetes objects."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+
+from kubefort.model.health import Problem
 
 from kubefort_coordinator.features.addons.records import ObjectRef
 
@@ -15,3 +17,10 @@ class CoreObjects:
     versions: dict[ObjectRef, object] = field(default_factory=dict)
     corefile: dict[str, str] = field(default_factory=dict)
     edits: int = 0
+
+
+@dataclass
+class LastCheck:
+    """The drift of each add-on that has any."""
+
+    by_addon: dict[str, Problem] = field(default_factory=dict)

@@ -8,16 +8,17 @@ from kubefort.config.addons import problems
 from kubefort.errors import InvalidInput
 from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.cluster import Cluster
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.phases.objects import PutBackObjects
 from kubefort_coordinator.features.addons import charts, content, drift, preview
-from kubefort_coordinator.features.addons.phases import PruneAddons, RepairAddon, install_phases
+from kubefort_coordinator.features.addons.phases import PruneAddons, PutBackObjects, RepairAddon, install_phases
 from kubefort_coordinator.features.addons.prune import require_network_kept
-from kubefort_coordinator.features.addons.records import ObjectRef
-from msgspec.structs import replace
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
 _FIELDS = {"manifests": "manifests", "chart": "chart", "namespace": "namespace", "values_files": "values"}
 
@@ -89,7 +90,7 @@ def _begin(arguments: AddonArguments, coordinator: Coordinator) -> None:
     stored_files.require(coordinator, cluster)
     for position, addon in enumerate(cluster.all_addons):
         record = replace(content.record_of(coordinator, addon), timeout_seconds=addon.timeout_seconds)
-        coordinator.records.put_addon(replace(record, position=position, ready=record.ready or not addon.wait))
+        ADDON_TABLE.put(coordinator.records, replace(record, position=position, ready=record.ready or not addon.wait))
     coordinator.publisher.update_cluster(cluster=cluster)
 
 
@@ -110,6 +111,7 @@ def _names(arguments: AddonArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="addons",
     arguments=AddonArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Change add-ons: {_names(arguments) or 'settings'}",
     hosts=lambda _: (),
     phases=_phases,
@@ -121,6 +123,7 @@ OPERATION_TYPE = OperationType(
 REPAIR = OperationType(
     name=drift.REPAIR,
     arguments=AddonArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Repair add-ons: {_names(arguments)}",
     hosts=lambda _: (),
     phases=lambda arguments, _: (

@@ -16,6 +16,8 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.model.versions import parse, rules
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import PLACEMENT
@@ -23,8 +25,8 @@ from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import inventory
-from kubefort_coordinator.features.addons.records import ObjectRef
-from msgspec.structs import replace
+from kubefort_coordinator.features.addons.memory import CoreObjects
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
 DNS = "coredns"
 COREFILE = ObjectRef("v1", "ConfigMap", DNS, "kube-system")
@@ -63,7 +65,7 @@ def wanted(coordinator: Coordinator, cluster: Cluster | None = None) -> dict[Obj
     with contextlib.suppress(InvalidInput):  # the bundle is missing
         found = addon_objects(cluster, coordinator.publisher.artifacts())
     found += rbac(rules(parse(cluster.kubernetes_version)))
-    taken = {ref.identity for each in coordinator.records.addons() for ref in each.objects}
+    taken = {ref.identity for each in ADDON_TABLE.all(coordinator.records) for ref in each.objects}
     return {ref: each for each in found if (ref := ref_of(each)).identity not in taken}
 
 
@@ -74,8 +76,8 @@ def remember(coordinator: Coordinator, present: Iterable[ObjectRef]) -> None:
 
 
 async def check(coordinator: Coordinator, api: KubernetesClient, *, permissions: bool = True) -> None:
-    """Update `coordinator.core`. Without `permissions`, read only the missing ones. Raises the client's errors."""
-    state, limit = coordinator.core, asyncio.Semaphore(_AT_ONCE)
+    """Update CoreObjects. Without `permissions`, read only the missing ones. Raises the client's errors."""
+    state, limit = coordinator.memory(CoreObjects), asyncio.Semaphore(_AT_ONCE)
     refs = [ref for ref in wanted(coordinator) if permissions or not inventory.grants(ref) or ref in state.missing]
 
     async def read(ref: ObjectRef) -> Object | None:
@@ -96,7 +98,7 @@ async def check(coordinator: Coordinator, api: KubernetesClient, *, permissions:
 
 def repairable(coordinator: Coordinator) -> list[ObjectRef]:
     """Return the missing objects that may be put back without asking. Uses the result of the last `check`."""
-    return [ref for ref in coordinator.core.missing if not inventory.grants(ref)]
+    return [ref for ref in coordinator.memory(CoreObjects).missing if not inventory.grants(ref)]
 
 
 async def put_back(coordinator: Coordinator, refs: Collection[ObjectRef]) -> None:
@@ -107,11 +109,13 @@ async def put_back(coordinator: Coordinator, refs: Collection[ObjectRef]) -> Non
     dns_fails |= any((each.step, each.kind) == ("dns", "failed") for each in faults)
     starts_again = dns_fails and [ref for ref in refs if component_of(ref) == DNS] == [COREFILE]
     for ref, found in wanted(coordinator).items():
-        if ref == COREFILE and coordinator.core.corefile and not starts_again:
-            found = {**found, "data": coordinator.core.corefile}
+        if ref == COREFILE and coordinator.memory(CoreObjects).corefile and not starts_again:
+            found = {**found, "data": coordinator.memory(CoreObjects).corefile}
         if ref in refs:
             await coordinator.kubernetes().create_if_missing(found)
-    coordinator.core.missing = tuple(ref for ref in coordinator.core.missing if ref not in refs)
+    coordinator.memory(CoreObjects).missing = tuple(
+        ref for ref in coordinator.memory(CoreObjects).missing if ref not in refs
+    )
 
 
 def problems(missing: Sequence[ObjectRef]) -> Iterator[Problem]:

@@ -10,16 +10,18 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.addons import Addon
 from kubefort.model.health import Reason
 from kubefort.model.text import abridged
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes import workloads
 from kubefort_coordinator.core.clients.kubernetes.client import NotServed, Unexplained
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.addons import charts, content, drift, manifests, readiness
+from kubefort_coordinator.features.addons import charts, content, drift, manifests, own_objects, readiness
+from kubefort_coordinator.features.addons.memory import CoreObjects, LastCheck
 from kubefort_coordinator.features.addons.prune import Pruning, require_network_kept
-from kubefort_coordinator.features.addons.records import ObjectRef
-from msgspec.structs import replace
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
 POLL_INTERVAL_S = 1.0
 NOT_SERVED_TIMEOUT_S = 30.0
@@ -72,8 +74,8 @@ class InstallAddon(_AddonPhase):
             raise KubefortError(f"cannot install the add-on {addon.name}: {message}", error.hint or _HINT) from None
         record, variables = content.record_of(coordinator, addon), content.used_variables(coordinator, addon)
         applied = replace(record, applied=content.digest(addon), ready=not addon.wait, variables=variables)
-        coordinator.records.put_addon(applied)
-        coordinator.addon_drift.pop(addon.name, None)
+        ADDON_TABLE.put(coordinator.records, applied)
+        coordinator.memory(LastCheck).by_addon.pop(addon.name, None)
         return DONE
 
     async def _install(self, coordinator: Coordinator, addon: Addon) -> None:
@@ -82,7 +84,7 @@ class InstallAddon(_AddonPhase):
             return
         position = coordinator.records.require_cluster().cluster.all_addons.index(addon)
         record = replace(content.record_of(coordinator, addon), applied="", ready=False, position=position)
-        coordinator.records.put_addon(replace(record, timeout_seconds=addon.timeout_seconds))
+        ADDON_TABLE.put(coordinator.records, replace(record, timeout_seconds=addon.timeout_seconds))
         await (charts if addon.chart else manifests).install(coordinator, addon)
 
 
@@ -109,7 +111,7 @@ class RepairAddon(_AddonPhase):
         except KubefortError as error:
             coordinator.events.record("", "AddonRepairFailed", f"cannot repair the add-on {self.addon}", warning=True)
             return Done(f"cannot repair the add-on {self.addon}: {_describe(coordinator, addon, error)}")
-        coordinator.addon_drift.pop(addon.name, None)
+        coordinator.memory(LastCheck).by_addon.pop(addon.name, None)
         names = format_names([*map(str, missing)])
         coordinator.events.record("", "AddonRepaired", f"recreated objects of add-on {self.addon}: {names}")
         return DONE
@@ -163,7 +165,7 @@ class WaitForAddon(_AddonPhase):
                 raise KubefortError(
                     f"the add-on {addon.name} is not ready after {addon.timeout_seconds} s: {why}", _HINT
                 )
-        coordinator.records.put_addon(replace(record, ready=True))
+        ADDON_TABLE.put(coordinator.records, replace(record, ready=True))
         return Done("\n".join(warnings))
 
 
@@ -198,3 +200,34 @@ def install_phases(addons: Iterable[Addon]) -> tuple[Phase, ...]:
     """Return the phases that install these add-ons in order."""
     steps = ((InstallAddon(addon=a.name), *([WaitForAddon(addon=a.name)] if a.wait else [])) for a in addons)
     return tuple(phase for step in steps for phase in step)
+
+
+@dataclass(frozen=True)
+class PutBackObjects(Phase):
+    """Create those of Kubefort's own objects that were deleted, and change none.
+
+    Without `permissions` it runs unattended, and a failure is a warning: the health check reports what is missing.
+    """
+
+    permissions: bool = False
+    name: ClassVar[str] = "put-back-objects"
+
+    @property
+    def title(self) -> str:
+        return "Put back the deleted objects of kube-proxy and CoreDNS" + ", and RBAC rules" * self.permissions
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        try:
+            await own_objects.check(coordinator, coordinator.kubernetes())
+            refs = coordinator.memory(CoreObjects).missing if self.permissions else own_objects.repairable(coordinator)
+            await own_objects.put_back(coordinator, refs)
+        except KubefortError as error:
+            if self.permissions:
+                raise
+            coordinator.events.record(
+                "", "AddonRepairFailed", f"cannot put back objects: {error.message}", warning=True
+            )
+            return Done(f"cannot put back the objects: {error.message}")
+        if refs:
+            coordinator.events.record("", "AddonRepaired", f"put back {format_names([*map(str, refs)])}")
+        return DONE

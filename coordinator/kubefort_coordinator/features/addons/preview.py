@@ -12,6 +12,7 @@ from kubefort.model.addons import Addon, AddonArguments, api_versions_of
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.addons import charts, content, drift, manifests, prune, releases

@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.addons import Addon
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.addons import charts, content, inventory
 from kubefort_coordinator.features.addons.helm import HelmFailed
-from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef
-from msgspec.structs import replace
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
 
 Claims = Mapping[tuple[str, ...], AddonRecord]
 """The listed add-on that has an object, by the object's identity."""
@@ -24,7 +25,7 @@ def require_network_kept(coordinator: Coordinator, wanted: Sequence[Addon]) -> N
     if coordinator.records.require_cluster().cluster.pod_network == "routed":
         return
     claimed = {ref.identity for each in wanted for ref in content.record_of(coordinator, each).objects}
-    for record in coordinator.records.addons():
+    for record in ADDON_TABLE.all(coordinator.records):
         for ref in (each for each in (*record.objects, *record.stale) if each.network and each.identity not in claimed):
             raise Refused(
                 f"cannot delete {ref} of the add-on {record.name}: it provides the pod network, which all pods need",
@@ -86,7 +87,7 @@ class Pruning:
             is_removed = record not in listed
             try:
                 if is_removed:
-                    coordinator.records.put_addon(record := await charts.refreshed(api, record))
+                    ADDON_TABLE.put(coordinator.records, record := await charts.refreshed(api, record))
                 refs = (*record.stale, *(record.objects if is_removed else ()))
                 verdict = await judge(coordinator, api, record, refs, claims)
                 if is_removed:
@@ -103,9 +104,9 @@ class Pruning:
             except ApiError as error:
                 raise KubefortError(f"cannot prune the add-on {record.name}: {error.message}") from error
             if is_removed:
-                coordinator.records.delete_addon(record.key)
+                ADDON_TABLE.delete(coordinator.records, record.key)
             else:
-                coordinator.records.put_addon(replace(record, stale=()))
+                ADDON_TABLE.put(coordinator.records, replace(record, stale=()))
         return ""
 
     async def _uninstall(

@@ -15,13 +15,13 @@ from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes import workloads
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import MANY, SAMPLES, KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.text import argument
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import AddonRecord
-from kubefort_coordinator.features.health.nodes import MANY, SAMPLES
 
 SYSTEM = "kube-system"
 LOG_TIMEOUT_S = 3.0

@@ -5,6 +5,8 @@ from __future__ import annotations
 from kubefort.model.addons import TIMEOUT_S
 from kubefort.model.document import Document
 
+from kubefort_coordinator.core.state.records.table import Table
+
 
 class ObjectRef(Document, frozen=True):
     """An object of an add-on. `namespace` is "" for a cluster-scoped one. `network`: it provides the pod network."""
@@ -69,3 +71,6 @@ class AddonRecord(Document, frozen=True):
     def key(self) -> str:
         """Return the record's name. A release in another namespace is another add-on, and so are manifests."""
         return f"{self.namespace}/{self.name}"
+
+
+ADDON_TABLE = Table("addon", AddonRecord, key=lambda each: each.key)

@@ -15,6 +15,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
 _MAX_BYTES = 64 << 20

@@ -13,6 +13,7 @@ from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.access import AuditEntry
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.system import log
+
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
@@ -76,7 +77,7 @@ async def tell_nodes(coordinator: Coordinator, told: dict[str, str]) -> None:
 
 def _follow(coordinator: Coordinator, host: HostRecord, address: str) -> None:
     coordinator.timers.reset("new-address", host.name)
-    if coordinator.hosts.is_paused(host.name) or coordinator.fencing.blocker(host.name):
+    if coordinator.hosts.is_paused(host.name) or coordinator.terms.blocker(host.name):
         return
     try:
         moved = [host_addresses.at(coordinator, host, address)]

@@ -3,8 +3,8 @@
     record changes ─▶ the specs follow ─▶ etcd and the API learn the address ─▶ the previous address is forgotten
 
 Certificates, flags, routes, VRRP peers and load balancer backends are rendered from the record, so `move` changes them
-all. What is stored inside the cluster is changed by kubefort_coordinator.features.address_changes.phases. Until that is done and the
-host has dropped its old address, the record has `previous_addresses`.
+all. What is stored inside the cluster is changed by `phases`. Until that is done and the host has dropped its old
+address, the record has `previous_addresses`.
 
 An operator's command, a new address at boot and the move of a whole cluster differ only in who decides, and when.
 """
@@ -19,30 +19,23 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, split_endpoint
 from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, Cluster, HostEntry
 from kubefort.model.removed_flags import in_version
-from kubefort.model.status import Facts
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.state.records import HostRecord, Settings
-from msgspec.structs import replace
-
-
-def reported(coordinator: Coordinator, name: str) -> Facts | None:
-    """Return the facts of a connected host, or None if its addresses are unknown."""
-    session = coordinator.sessions.session(name)
-    status = session.status if session.connections and session.is_current else None
-    return status.facts if status and status.facts.addresses else None
 
 
 def is_lost(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a host reports that it no longer has its address."""
-    facts = reported(coordinator, host.name)
+    facts = coordinator.sessions.facts_of(host.name)
     return facts is not None and host.address not in facts.addresses
 
 
 def gained(coordinator: Coordinator, host: HostRecord) -> list[str]:
     """Return the addresses that could replace the host's. One that it had next to its address has another purpose."""
-    facts, cluster = reported(coordinator, host.name), coordinator.records.require_cluster().cluster
+    facts, cluster = coordinator.sessions.facts_of(host.name), coordinator.records.require_cluster().cluster
     new = (each for each in (facts.addresses if facts else ()) if each not in host.facts.addresses)
     return [each for each in new if (":" in each) == (":" in host.address) and is_host_address(cluster, each)]
 
@@ -59,10 +52,10 @@ def evident(coordinator: Coordinator, host: HostRecord) -> str:
     It is the host's only new address on the cluster's network: the subnet of its old address, or of a control-plane
     host that kept its own. The agent's connection comes from it, so the host does not merely claim it.
     """
-    facts = reported(coordinator, host.name)
+    facts = coordinator.sessions.facts_of(host.name)
     if facts is None or host.address in facts.addresses:
         return ""
-    planes = (each for each in coordinator.hosts.control_planes() if reported(coordinator, each.name))
+    planes = (each for each in coordinator.hosts.control_planes() if coordinator.sessions.facts_of(each.name))
     anchors = (host.address, *(each.address for each in planes if not is_lost(coordinator, each)))
     subnets = {network_of(each, facts.networks) for each in anchors} - {""}
     found = [each for each in gained(coordinator, host) if network_of(each, subnets)]
@@ -72,7 +65,7 @@ def evident(coordinator: Coordinator, host: HostRecord) -> str:
 
 def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
     """Return the host's record with another address. Raises InvalidInput or Refused unless the host can use it."""
-    cluster, facts = coordinator.records.require_cluster().cluster, reported(coordinator, host.name)
+    cluster, facts = coordinator.records.require_cluster().cluster, coordinator.sessions.facts_of(host.name)
     if validation.address(address) is None or "%" in address:
         raise InvalidInput(f'"{address}" is not an IP address', "pass an address without a prefix length")
     if facts is None:
@@ -177,12 +170,14 @@ def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster:
     Another host on the subnet shows it, and so does an agent that connects from there.
     """
     for host in moved if cluster.pod_network == "routed" else ():
-        old, facts = coordinator.records.require_host(host.name), reported(coordinator, host.name)
+        old, facts = coordinator.records.require_host(host.name), coordinator.sessions.facts_of(host.name)
         # A host that is on none of its own subnets has lost its address, or reaches the others by on-link routes.
         if facts is None or is_lost(coordinator, old) or not network_of(old.address, facts.networks):
             continue
         subnet = network_of(host.address, facts.networks) or host.address
-        others = (reported(coordinator, each.name) for each in coordinator.hosts.members() if each.name != host.name)
+        others = (
+            coordinator.sessions.facts_of(each.name) for each in coordinator.hosts.members() if each.name != host.name
+        )
         source = coordinator.sessions.session(host.name).source
         known = chain((old.address, source), (address for each in others if each for address in each.addresses))
         if not any(validation.address(each) and network_of(each, [subnet]) for each in known):
@@ -198,7 +193,7 @@ def split_control_plane(
     """Yield the addresses that take a control-plane host off the subnet on which the others hold the virtual IP."""
     new = {host.name: host.address for host in moved if host.role == CONTROL_PLANE}
     for witness in coordinator.hosts.control_planes() if cluster.vip and cluster.vip.mode == "layer2" else ():
-        facts = reported(coordinator, witness.name)
+        facts = coordinator.sessions.facts_of(witness.name)
         is_away = witness.left_behind or witness.name in skipped or is_lost(coordinator, witness)
         if facts is None or (is_away and witness.name not in new):
             continue
@@ -210,13 +205,13 @@ def split_control_plane(
 
 def is_routable(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a host is connected, and still has the address at which the other hosts reach its pods."""
-    facts = reported(coordinator, host.name)
+    facts = coordinator.sessions.facts_of(host.name)
     return facts is not None and host.address in facts.addresses
 
 
 def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
     """Raise Refused if a control-plane host has left its subnet, and the virtual IP is on none of its new ones."""
-    vip, facts = coordinator.records.require_cluster().cluster.vip, reported(coordinator, host.name)
+    vip, facts = coordinator.records.require_cluster().cluster.vip, coordinator.sessions.facts_of(host.name)
     if vip is None or vip.mode == "bgp" or facts is None or not facts.networks or host.role != CONTROL_PLANE:
         return
     if is_lost(coordinator, host) and not any(network_of(each, facts.networks) for each in (vip.address, host.address)):

@@ -1,4 +1,4 @@
-"""Make what is stored inside the cluster follow the new addresses of hosts; see cluster.host_addresses."""
+"""Make what is stored inside the cluster follow the new addresses of hosts; see `host_addresses`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import msgspec
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import canonical, split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE
+
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.checks.etcd_members import member_of, peer_url
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
@@ -18,12 +19,11 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.address_changes.host_addresses import reported
 
 
 def has_left(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a host has previous addresses, and reports that none of them is assigned any more."""
-    facts = reported(coordinator, host.name)
+    facts = coordinator.sessions.facts_of(host.name)
     return (
         bool(host.previous_addresses) and facts is not None and {*facts.addresses}.isdisjoint(host.previous_addresses)
     )
@@ -77,7 +77,7 @@ class AnnounceAddresses(Phase):
         return f"Restart the control plane on {format_names(self.hosts)} and update the etcd membership"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if blocker := next(filter(None, map(coordinator.fencing.blocker, self.hosts)), ""):
+        if blocker := next(filter(None, map(coordinator.terms.blocker, self.hosts)), ""):
             return Wait(blocker)
         try:
             await announce(coordinator)
@@ -111,9 +111,9 @@ class WaitForAddresses(BatchPhase):
 
 async def _arrived(coordinator: Coordinator, name: str) -> str:
     host = coordinator.records.require_host(name)
-    wait = host_health.healthy(coordinator, name)
+    wait = host_health.health_blocker(coordinator, name)
     if not wait and host.role == CONTROL_PLANE:
-        wait = await host_health.started(coordinator, name, "kube-apiserver" if host.etcd is None else "etcd")
+        wait = await host_health.started_blocker(coordinator, name, "kube-apiserver" if host.etcd is None else "etcd")
     if wait:
         return wait
     node = await coordinator.kubernetes().get("Node", name) or {}

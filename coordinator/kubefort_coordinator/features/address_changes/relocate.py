@@ -15,9 +15,12 @@ from kubefort.kubeadm.addresses import canonical, host_port, network_of, public_
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import RelocateArguments
 from kubefort.model.service_addresses import parse_range
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks import replication, vip
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -30,7 +33,6 @@ from kubefort_coordinator.features.address_changes.phases import AnnounceAddress
 from kubefort_coordinator.features.health.phases import final_check
 from kubefort_coordinator.features.replication.store_phases import ReturnToEtcd
 from kubefort_coordinator.features.service_addresses.pool import UpdateServices
-from msgspec.structs import replace
 
 
 @dataclass(frozen=True)
@@ -76,7 +78,7 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
 
 def _missing(arguments: RelocateArguments, coordinator: Coordinator) -> str:
     hosts = _included(arguments, coordinator)
-    absent = [host.name for host in hosts if host_addresses.reported(coordinator, host.name) is None]
+    absent = [host.name for host in hosts if coordinator.sessions.facts_of(host.name) is None]
     how = f"run `kfctl reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
     return f"{format_names(absent)} to connect: {how}" if absent else ""
 
@@ -85,7 +87,7 @@ def _plan(arguments: RelocateArguments, coordinator: Coordinator) -> _Plan:
     """Plan with the hosts that are connected now. Raises InvalidInput or Refused if the result cannot work."""
     moved, unclear = [], []
     for host in _included(arguments, coordinator):
-        if host_addresses.reported(coordinator, host.name) is None:
+        if coordinator.sessions.facts_of(host.name) is None:
             continue
         if not (address := _new_address(arguments, coordinator, host)):
             unclear.append(host.name)
@@ -224,7 +226,7 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
         found.append(f"the endpoint becomes {plan.cluster.endpoint}: kubeconfigs on other machines need the new server")
     if validation.address(name) is None or old.load_balancer == "external":
         found.append(f"make sure that {name} leads to the new addresses")
-    facts = filter(None, (host_addresses.reported(coordinator, host.name) for host in plan.moved))
+    facts = filter(None, (coordinator.sessions.facts_of(host.name) for host in plan.moved))
     networks, pool = {network for each in facts for network in each.networks}, plan.cluster.service_load_balancer
     for text in pool.ranges("layer2") if pool and networks else ():
         if not network_of(str(parse_range(text).first), networks):
@@ -239,12 +241,13 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
 OPERATION_TYPE = OperationType(
     name="relocate",
     arguments=RelocateArguments,
+    needs=concurrency.RESTORE,
     title=lambda _: "Relocate the cluster",
     hosts=lambda arguments: arguments.hosts,
     resolve=resolve,
     phases=phases,
     satisfied=satisfied,
     check=check,
-    preempts=lambda _, running: running.state.kind == "relocate",
+    preempts=lambda arguments, running, coordinator: running.state.kind == "relocate",
     warnings=warnings,
 )

@@ -9,10 +9,12 @@ from typing import ClassVar
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SetAddressArguments
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
@@ -44,11 +46,11 @@ class SwitchAddress(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if _has(coordinator, self.host, self.address):
             return DONE
-        if host_addresses.reported(coordinator, self.host) is None:
+        if coordinator.sessions.facts_of(self.host) is None:
             return Wait(f"the agent on {self.host} to connect", 1.0)
         host = coordinator.records.require_host(self.host)
         stops = host.role == CONTROL_PLANE and not host_addresses.is_lost(coordinator, host)
-        if stops and (wait := await host_health.may_stop(coordinator, host.name, "etcd")):
+        if stops and (wait := await host_health.stop_blocker(coordinator, host.name, "etcd")):
             return Wait(wait, 1.0)
         moved = _checked(coordinator, {self.host: self.address})
         host_addresses.move(coordinator, moved, host_addresses.settings_after(coordinator, moved))
@@ -121,6 +123,7 @@ def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[
 OPERATION_TYPE = OperationType(
     name="set-address",
     arguments=SetAddressArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Change the address of {format_names([*arguments.addresses])}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,

@@ -18,11 +18,14 @@ from kubefort.model.operation import AdoptArguments
 from kubefort.model.spec import Artifact, EtcdMembership
 from kubefort.model.status import KubeletFiles
 from kubefort.system.paths import PKI
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks import health_gates
 from kubefort_coordinator.core.checks.etcd_members import peer_url
-from kubefort_coordinator.core.checks.host_health import stable
+from kubefort_coordinator.core.checks.host_health import stability_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import bootstrap
@@ -30,7 +33,6 @@ from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.core.phases.nodes import CompleteBootstrap
 from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
 from kubefort_coordinator.features.backups.phases import SaveSnapshot
-from msgspec.structs import replace
 
 POLL_INTERVAL_S = 0.5
 
@@ -150,10 +152,10 @@ class TakeOver(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.hosts.is_paused(self.host):
-            if wait := await health_gates.etcd(coordinator, HealthBaseline()):
+            if wait := await health_gates.etcd_blocker(coordinator, HealthBaseline()):
                 return Wait(wait, 2.0)
             coordinator.publisher.update_host(self.host, paused_until=0.0)
-        if wait := await stable(
+        if wait := await stability_blocker(
             coordinator, self.host, coordinator.records.require_cluster().cluster.kubernetes_version
         ):
             return Wait(wait, POLL_INTERVAL_S)
@@ -223,6 +225,7 @@ def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="adopt",
     arguments=AdoptArguments,
+    needs=concurrency.BOOTSTRAP,
     title=lambda arguments: f"{'Adopt' if arguments.proceed else 'Plan the adoption of'} {arguments.cluster.name}",
     hosts=bootstrap.OPERATION_TYPE.hosts,
     phases=phases,

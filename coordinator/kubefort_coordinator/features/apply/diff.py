@@ -40,6 +40,7 @@ from kubefort.model.operation import (
 )
 from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
+
 from kubefort_coordinator.core.desired.load_balancers import default_endpoint, endpoint_after
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records import HostRecord

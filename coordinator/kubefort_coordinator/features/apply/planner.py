@@ -19,12 +19,15 @@ from kubefort.model.operation import (
     UpgradeArguments,
 )
 from kubefort.model.reboot import drain_settings
+
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import Kinds
 from kubefort_coordinator.core.engine.planner import Planner, Steps
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.addons import drift
 from kubefort_coordinator.features.addons import operations as addons
 from kubefort_coordinator.features.addons import own_objects as core
+from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.address_changes import set_address
 from kubefort_coordinator.features.apply import version
 from kubefort_coordinator.features.power import settings as power_settings
@@ -32,7 +35,7 @@ from kubefort_coordinator.features.reconfigure import convert, load_balancer, se
 from kubefort_coordinator.features.replication import store
 from kubefort_coordinator.features.service_addresses import pool as service_pool
 
-_KINDS = {
+_KINDS: Kinds = {
     kind.name: kind
     for kind in (
         addons.OPERATION_TYPE,
@@ -56,6 +59,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     """
     # Imported here, so that the YAML parser takes no memory until a file is applied.
     from kubefort.config import addon_files, loader
+
     from kubefort_coordinator.features.apply.diff import changes
     from kubefort_coordinator.features.apply.view import in_effect, with_secrets
 
@@ -71,8 +75,10 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
     wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
     after = msgspec.structs.replace(loader.overlay(cluster, file, named), endpoint=cluster.endpoint)
-    kept = core.wanted(coordinator, after) if coordinator.core.missing else {}
-    lines, step = addons.changes(coordinator, wanted, [ref for ref in coordinator.core.missing if ref in kept])
+    kept = core.wanted(coordinator, after) if coordinator.memory(CoreObjects).missing else {}
+    lines, step = addons.changes(
+        coordinator, wanted, [ref for ref in coordinator.memory(CoreObjects).missing if ref in kept]
+    )
     step = msgspec.structs.replace(
         step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
     )

@@ -10,13 +10,14 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Document
 from kubefort.model.operation import ConfigureArguments, UpgradeArguments
 from kubefort.model.versions import parse, pinned
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import version_of, with_run_modes
 from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
 from kubefort_coordinator.core.operations.upgrade import multi_minor
 from kubefort_coordinator.core.operations.upgrade.node_phases import has_switched
 from kubefort_coordinator.features.reconfigure import settings
-from msgspec.structs import replace
 
 Step = tuple[str, Document]
 

@@ -19,11 +19,12 @@ from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEnt
 from kubefort.model.document import Document, Object
 from kubefort.model.removed_flags import in_version
 from kubefort.redaction.settings import is_secret
+from msgspec.structs import fields, replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import default_endpoint
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records import HostRecord
-from msgspec.structs import fields, replace
 
 Keys = tuple[str, ...]
 _PUBLIC = {each.encode_name for each in fields(Cluster) if SETTINGS[each.name].public}

@@ -1,4 +1,4 @@
-"""Back up a cluster on its coordinator's host, and restore the coordinator. cluster.backup_file has the format."""
+"""Back up a cluster on its coordinator's host, and restore the coordinator. `backup_file` has the format."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.system import files, paths
+
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import Records, Settings, SnapshotRecord
+from kubefort_coordinator.core.state.records import Records, Settings
 from kubefort_coordinator.core.state.records.documents import RoutesRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
+from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.backups import backup_file, snapshots
 from kubefort_coordinator.features.backups.backup_file import MIGRATED, RECORD, REPLICA
+from kubefort_coordinator.features.backups.records import SnapshotRecord
 
 
 async def save(directory: Path, file: Path, secret: str) -> str:
@@ -133,8 +136,8 @@ def _as_restored(database: bytes, directory: Path, address: str, how: str, runni
             _supersede(coordinator, address, how, running)
             for token in records.tokens():  # it may have been used or deleted since
                 records.delete_token(token.id)
-            for addon in records.addons():
-                records.put_addon(msgspec.structs.replace(addon, from_backup=True))
+            for addon in ADDON_TABLE.all(records):
+                ADDON_TABLE.put(records, msgspec.structs.replace(addon, from_backup=True))
             if (cluster := records.cluster()) is not None:
                 records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True))
         return copy_database(Path(temporary) / RECORD)
@@ -147,7 +150,7 @@ def take_over(directory: Path, address: str) -> None:
 
 
 def _supersede(coordinator: Coordinator, address: str, how: str, running: str = "") -> None:
-    """Start a new term (see desired.fencing). Abort operations, which may have finished, except the kind `running`."""
+    """Start a new term (core.desired.terms). Abort operations, which may have finished, except the kind `running`."""
     records, now = coordinator.records, coordinator.clock()
     with records.transaction():
         version = records.routes().version

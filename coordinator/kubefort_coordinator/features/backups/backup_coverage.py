@@ -14,8 +14,9 @@ from kubefort.model import document
 from kubefort.model.cluster import HostKubelet
 from kubefort.model.overview import BackupOverview
 from kubefort.system import files, paths
-from kubefort_coordinator.core.state.records import Records
 from msgspec.structs import replace
+
+from kubefort_coordinator.core.state.records import Records
 
 RECEIPT = paths.BACKUP_RECEIPT.name
 MAX_RECEIPT_BYTES = 1 << 20

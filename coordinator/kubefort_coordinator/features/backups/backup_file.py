@@ -24,13 +24,15 @@ from typing import IO
 from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.model import document, restore
 from kubefort.system import files, paths
+
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.state.audit import SPOOL
-from kubefort_coordinator.core.state.records import Records, SnapshotRecord
+from kubefort_coordinator.core.state.records import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.helm import WORKSPACE
 from kubefort_coordinator.features.backups import backup_coverage
+from kubefort_coordinator.features.backups.records import SnapshotRecord
 
 STATE, SNAPSHOT = "state.tar.gz.age", "etcd.db.gz.age"
 SNAPSHOT_RECORD = "snapshot.json"

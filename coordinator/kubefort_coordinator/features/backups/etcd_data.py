@@ -13,6 +13,7 @@ import time
 
 from kubefort.errors import Refused
 from kubefort.model.text import one_line
+
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import ClusterRecord

@@ -9,6 +9,7 @@ from kubefort.model.etcd_operation import (
     SnapshotArguments,
     VerifySnapshotArguments,
 )
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
@@ -21,6 +22,7 @@ from kubefort_coordinator.features.backups.phases import (
     VerifySnapshot,
     replication_phases,
 )
+from kubefort_coordinator.features.backups.records import require_snapshot
 
 
 def check(arguments: SnapshotArguments, coordinator: Coordinator) -> None:
@@ -103,4 +105,4 @@ DELETE = OperationType(
 
 
 def _exists(name: str, coordinator: Coordinator) -> None:
-    coordinator.records.require_snapshot(name)
+    require_snapshot(coordinator.records, name)

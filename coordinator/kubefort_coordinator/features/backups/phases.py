@@ -6,12 +6,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
+import msgspec
 from kubefort.errors import KubefortError
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.operations.upgrade.cluster_phases import plan_of
 from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 
 TIMEOUT_S = 60.0
 """Seconds to wait for one host to fetch its snapshots before moving on to the next host."""
@@ -31,7 +35,7 @@ class SaveSnapshot(Phase):
         return "Save and verify an etcd snapshot"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        if not self.snapshot or all(each.name != self.snapshot for each in coordinator.records.snapshots()):
+        if not self.snapshot or all(each.name != self.snapshot for each in SNAPSHOT_TABLE.all(coordinator.records)):
             await snapshots.create(coordinator, self.snapshot, self.series)
         return DONE
 
@@ -166,5 +170,24 @@ class VerifySnapshot(Phase):
         return f"Verify snapshot {self.snapshot}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        await snapshots.verify(coordinator, coordinator.records.require_snapshot(self.snapshot))
+        await snapshots.verify(coordinator, require_snapshot(coordinator.records, self.snapshot))
+        return DONE
+
+
+@dataclass(frozen=True)
+class SnapshotEtcd(Phase):
+    """Save a snapshot of etcd before the upgrade, for disaster recovery."""
+
+    name: ClassVar[str] = "snapshot-etcd"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return "Save and verify an etcd snapshot"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        plan = plan_of(coordinator)
+        if all(record.name != plan.snapshot for record in snapshots.usable(coordinator)):
+            record = await snapshots.create(coordinator, series=retention.BEFORE_UPGRADE)
+            coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
         return DONE

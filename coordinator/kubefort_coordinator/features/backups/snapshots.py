@@ -16,14 +16,16 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.spec import Artifact
 from kubefort.system import files
 from kubefort.system.paths import SNAPSHOTS
+
 from kubefort_coordinator.core.checks.etcd_members import member_health
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
-from kubefort_coordinator.core.state.records import SNAPSHOT_SUFFIX, HostRecord, Records, SnapshotRecord
+from kubefort_coordinator.core.state.records import HostRecord, Records
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.features.backups import backup_file, etcd_data, retention, snapshot_contents
+from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.snapshot_files import check, save
 
 WORK = ".work"
@@ -62,7 +64,7 @@ def listed(state: Path, records: Records) -> list[SnapshotRecord]:
     """
     return [
         each if _path(state, each).exists() else msgspec.structs.replace(each, verified=0.0)
-        for each in records.snapshots()
+        for each in SNAPSHOT_TABLE.all(records)
     ]
 
 
@@ -89,10 +91,12 @@ def check_name(name: str, coordinator: Coordinator) -> None:
     check_syntax(name)
     if retention.series_of(name):
         raise InvalidInput(f"the name {name} is reserved for snapshots that expire", "choose another name, or omit it")
-    if any(record.name == name for record in coordinator.records.snapshots()):
+    if any(record.name == name for record in SNAPSHOT_TABLE.all(coordinator.records)):
         raise Refused(f"snapshot {name} already exists", "choose another name; see `kfctl etcd snapshot list`")
     named = [
-        each for each in coordinator.records.snapshots() if not each.imported and not retention.series_of(each.name)
+        each
+        for each in SNAPSHOT_TABLE.all(coordinator.records)
+        if not each.imported and not retention.series_of(each.name)
     ]
     if len(named) >= retention.MAX_NAMED:
         raise Refused(
@@ -106,7 +110,7 @@ def ensure_key(coordinator: Coordinator) -> None:
 
     A key that recorded snapshots depend on is never replaced: the operator has to restore it from a backup.
     """
-    if not coordinator.records.snapshots():
+    if not SNAPSHOT_TABLE.all(coordinator.records):
         coordinator.pki.ensure_snapshot_key()
 
 
@@ -168,7 +172,7 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
 
 
 def _import_name(coordinator: Coordinator, file: Path, data_sha256: str) -> str:
-    records = coordinator.records.snapshots()
+    records = SNAPSHOT_TABLE.all(coordinator.records)
     own = file.name.removesuffix(SNAPSHOT_SUFFIX) if file.name.endswith(SNAPSHOT_SUFFIX) else ""
     if same := [each.name for each in records if each.data_sha256 == data_sha256]:
         return own if own in same else same[0]
@@ -214,14 +218,14 @@ async def _store(coordinator: Coordinator, plain: Path, record: SnapshotRecord) 
         await asyncio.to_thread(_pack, plain, encrypted, coordinator.pki.snapshot_key, state, recipients)
     size, sha256 = encrypted.stat().st_size, await asyncio.to_thread(files.sha256, encrypted)
     record = msgspec.structs.replace(record, size=size, sha256=sha256)
-    for known in coordinator.records.snapshots():
+    for known in SNAPSHOT_TABLE.all(coordinator.records):
         if (known.name, known.data_sha256) == (record.name, record.data_sha256):
             record = msgspec.structs.replace(record, created=known.created, uploaded=known.uploaded)
             record = msgspec.structs.replace(record, backup=known.backup) if known.sha256 == sha256 else record
     await _protect_existing(coordinator, record)
     os.replace(encrypted, directory(coordinator) / record.artifact.name)
     files.sync_directory(directory(coordinator))
-    coordinator.records.put_snapshot(record)
+    SNAPSHOT_TABLE.put(coordinator.records, record)
     if state:
         backup_file.keep_receipt(coordinator.directory, state)
     coordinator.events.record(
@@ -244,7 +248,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
     """
     tool, source = restore_tool(coordinator), path(coordinator, record)
     if not source.exists() or await asyncio.to_thread(files.sha256, source) != record.sha256:
-        coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=0.0))
+        SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(record, verified=0.0))
         raise KubefortError(
             f"{source} is {'damaged: its checksum has changed' if source.exists() else 'missing'}",
             how_to_recover(record),
@@ -261,7 +265,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
             f"the file of {record.name} is intact, but the test restore did not finish: {why}",
             f"check disk space, memory and the snapshot key, then run `kfctl etcd snapshot verify {record.name}`",
         ) from error
-    coordinator.records.put_snapshot(msgspec.structs.replace(record, verified=coordinator.clock()))
+    SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(record, verified=coordinator.clock()))
 
 
 def how_to_recover(record: SnapshotRecord) -> str:
@@ -279,7 +283,7 @@ async def delete(coordinator: Coordinator, name: str) -> bool:
             rest = tuple(each for each in host.snapshots if each.name != file)
             found |= rest != host.snapshots
             coordinator.publisher.update_host(host.name, snapshots=rest)
-        found |= coordinator.records.delete_snapshot(name)
+        found |= SNAPSHOT_TABLE.delete(coordinator.records, name)
     return await _remove_file(coordinator, name) or found
 
 
@@ -303,7 +307,7 @@ def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
     """Return the snapshots of which `host` has the only copy, as after a coordinator was restored elsewhere."""
     others = (other for other in coordinator.records.control_plane_hosts() if other.name != host.name)
     elsewhere = {each.name for other in others for each in other.snapshots}
-    elsewhere |= {each.artifact.name for each in coordinator.records.snapshots() if each.uploaded}
+    elsewhere |= {each.artifact.name for each in SNAPSHOT_TABLE.all(coordinator.records) if each.uploaded}
     return [
         each.name.removesuffix(SNAPSHOT_SUFFIX)
         for each in host.snapshots
@@ -324,7 +328,7 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
 
     The host's copy may be the only good one: the coordinator's is damaged, or its state is older than the snapshot.
     """
-    records, good = coordinator.records.snapshots(), usable(coordinator)
+    records, good = SNAPSHOT_TABLE.all(coordinator.records), usable(coordinator)
     verified = {each.name: each.artifact for each in good}
     held = {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in host.snapshots}
     gone = expired(coordinator, held, good) - {each.name for each in records}
@@ -374,7 +378,7 @@ async def _healthy_endpoint(etcd: EtcdClient) -> str:
 
 
 def _free_name(coordinator: Coordinator, prefix: str) -> str:
-    names, now = (record.name for record in coordinator.records.snapshots()), coordinator.clock()
+    names, now = (record.name for record in SNAPSHOT_TABLE.all(coordinator.records)), coordinator.clock()
     return retention.next_name(prefix, retention.current(names, now), now)
 
 
@@ -388,7 +392,7 @@ def _copy(source: Path, target: Path) -> None:
 
 async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> None:
     """Raise Refused if storing a snapshot would overwrite a different one; rename a file that has no record."""
-    known = next((each for each in coordinator.records.snapshots() if each.name == new.name), None)
+    known = next((each for each in SNAPSHOT_TABLE.all(coordinator.records) if each.name == new.name), None)
     held = (each for host in coordinator.records.hosts() for each in host.snapshots if each.name == new.artifact.name)
     if known.data_sha256 != new.data_sha256 if known else any(each.sha256 != new.sha256 for each in held):
         raise Refused(
@@ -402,7 +406,7 @@ async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> No
 
 async def _drop_expired(coordinator: Coordinator) -> None:
     """Delete expired snapshots, including files without a record."""
-    records = coordinator.records.snapshots()
+    records = SNAPSHOT_TABLE.all(coordinator.records)
     names = {file.name.removesuffix(SNAPSHOT_SUFFIX) for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}")}
     names |= {each.name for each in records}
     kept = {each.name for each in records if each.imported} | being_restored(coordinator).keys()
@@ -410,7 +414,7 @@ async def _drop_expired(coordinator: Coordinator) -> None:
         kept.add(upgrade.snapshot)
     gone = expired(coordinator, names, usable(coordinator)) - kept
     for name in gone:  # all before the first wait, during which a restore could choose one
-        coordinator.records.delete_snapshot(name)
+        SNAPSHOT_TABLE.delete(coordinator.records, name)
     for name in gone:
         await _remove_file(coordinator, name)
 

@@ -11,11 +11,12 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.model.cluster import S3
 from kubefort.system import files
+
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import SNAPSHOT_SUFFIX, SnapshotRecord
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.s3 import Bucket, Stored
 
 
@@ -55,7 +56,7 @@ async def upload(coordinator: Coordinator) -> None:
             conflicts.append(record.name)
             continue
         _mark_uploaded(coordinator, record)
-    records, remote = coordinator.records.snapshots(), await stored(coordinator)
+    records, remote = SNAPSHOT_TABLE.all(coordinator.records), await stored(coordinator)
     safe = (record for record in records if record.verified and record.name in remote)
     for name in sorted(snapshots.expired(coordinator, remote, safe) - {record.name for record in records}):
         await coordinator.records.store.durable()
@@ -123,5 +124,5 @@ async def download_backup(url: str, endpoint: str, target: Path) -> str:
 
 
 def _mark_uploaded(coordinator: Coordinator, record: SnapshotRecord) -> None:
-    if record in coordinator.records.snapshots():  # it may have been deleted or found corrupt in the meantime
-        coordinator.records.put_snapshot(msgspec.structs.replace(record, uploaded=True))
+    if record in SNAPSHOT_TABLE.all(coordinator.records):  # it may have been deleted or found corrupt in the meantime
+        SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(record, uploaded=True))

@@ -9,13 +9,14 @@ from kubefort.errors import KubefortError
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.pki import identity
 from kubefort.system import log
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.phases import restart
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.util.text import format_names
-from msgspec.structs import replace
 
 LOG = log.get("clock")
 POLL_INTERVAL_S = 15.0

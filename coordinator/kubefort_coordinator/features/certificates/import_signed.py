@@ -9,6 +9,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model.operation import ImportArguments
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase

@@ -7,9 +7,11 @@ from typing import ClassVar
 
 from kubefort.errors import Refused
 from kubefort.model.operation import RenewArguments
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
@@ -57,15 +59,16 @@ class RenewCertificates(ChangeHosts):
         return {"renew_before": time} if host.renew_before < time else {}
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
-        return await host_health.may_stop(coordinator, host.name, "kube-apiserver")
+        return await host_health.stop_blocker(coordinator, host.name, "kube-apiserver")
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return await host_health.keys_applied(coordinator, name)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.keys_blocker(coordinator, name)
 
 
 OPERATION_TYPE = OperationType(
     name="renew",
     arguments=RenewArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,

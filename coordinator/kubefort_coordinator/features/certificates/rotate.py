@@ -16,11 +16,13 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import clocks, host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.key_versions import has_reached_step
 from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
@@ -37,7 +39,6 @@ from kubefort_coordinator.features.certificates.rotate_workloads import (
     RenewTokens,
     RestartPods,
 )
-from kubefort_coordinator.features.restore.force_sync import require_current_keys
 
 STEP_TITLES: dict[KeyStep, str] = {
     "accept": "Trust the new keys",
@@ -99,7 +100,7 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if these keys cannot be rotated now."""
     record = coordinator.records.require_bootstrapped_cluster()
-    require_current_keys(coordinator)
+    coordinator.terms.require_current_keys()
     clocks.require_undisputed(coordinator, "rotate keys")
     if not arguments.keys or len({*arguments.keys}) != len(arguments.keys):
         raise InvalidInput("specify at least one key, and each key only once", f"choose from {', '.join(SECRETS)}")
@@ -191,10 +192,12 @@ class ApplyKeyStep(ChangeHosts):
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         rotation = coordinator.records.require_cluster().rotation
         serving = "etcd" if rotation and "etcd" in rotation.keys else "kube-apiserver"
-        return await host_health.may_stop(coordinator, host.name, serving if host.role == CONTROL_PLANE else "kubelet")
+        return await host_health.stop_blocker(
+            coordinator, host.name, serving if host.role == CONTROL_PLANE else "kubelet"
+        )
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return await host_health.keys_applied(coordinator, name)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.keys_blocker(coordinator, name)
 
 
 def _step_changes(coordinator: Coordinator, host: HostRecord, step: KeyStep) -> HostChanges:
@@ -274,6 +277,7 @@ class CompleteRotation(Phase):
 OPERATION_TYPE = OperationType(
     name="rotate",
     arguments=RotateArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
     hosts=lambda arguments: (),
     phases=phases,

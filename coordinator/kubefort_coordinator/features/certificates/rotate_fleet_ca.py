@@ -16,8 +16,10 @@ from typing import ClassVar
 import msgspec
 from kubefort.model.operation import RotateFleetCAArguments
 from kubefort.pki import fleet_ca
+
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records import FleetCARecord, HostRecord
@@ -231,6 +233,7 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
 OPERATION_TYPE = OperationType(
     name=NAME,
     arguments=RotateFleetCAArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: "Rotate the fleet CA",
     hosts=lambda arguments: (),
     phases=phases,

@@ -11,12 +11,14 @@ from kubefort.model.operation import ComponentUpgradeArguments, DrainSettings
 from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import health_gates, host_health, runtimes
-from kubefort_coordinator.core.checks.host_health import healthy, stable
+from kubefort_coordinator.core.checks.host_health import health_blocker, stability_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.render import run_modes, running_version
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations.upgrade.cluster import check_rollout
@@ -24,13 +26,13 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import before_e
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups.phases import SaveSnapshot, replication_phases
 from kubefort_coordinator.features.backups.retention import BEFORE_UPGRADE
-from kubefort_coordinator.features.health.connectivity.gate import return_to_service
 from kubefort_coordinator.features.reconfigure import restart
 
 
@@ -66,7 +68,7 @@ def _ahead(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> li
         host.name for host in coordinator.hosts.members() if host.overrides.get(component, own) != arguments.version
     ]
     ahead = [name for name in ahead if component != "etcd" or coordinator.publisher.spec(name).is_control_plane]
-    return sorted(ahead, key=lambda name: not healthy(coordinator, name))
+    return sorted(ahead, key=lambda name: not health_blocker(coordinator, name))
 
 
 def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
@@ -163,6 +165,7 @@ def title(arguments: ComponentUpgradeArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="upgrade-component",
     arguments=ComponentUpgradeArguments,
+    needs=concurrency.UPGRADE,
     title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
@@ -217,9 +220,9 @@ class UpgradeComponent(ChangeHosts):
     def _is_unaffected(self, coordinator: Coordinator, name: str) -> bool:
         return self.component == "containerd" and not runtimes.is_affected(coordinator, name, self.version)
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
         version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
-        return await stable(coordinator, name, version)
+        return await stability_blocker(coordinator, name, version)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         return await return_to_service(coordinator, name)
@@ -244,12 +247,12 @@ class UpgradeComponent(ChangeHosts):
         if self._is_unaffected(coordinator, host.name):
             return ""
         if self.component == "etcd":
-            return await host_health.may_stop(coordinator, host.name, "etcd")
+            return await host_health.stop_blocker(coordinator, host.name, "etcd")
         if not host.containerd:
             wait = await cordon.vacate(coordinator, host.name, self.settings)
             # etcd keeps running, so do not transfer its leadership, which could fail a write.
             if not wait and host.etcd is not None:
-                wait = await health_gates.etcd(coordinator, HealthBaseline())
+                wait = await health_gates.etcd_blocker(coordinator, HealthBaseline())
             if wait or is_override(self.component, self.version):
                 return wait
         coordinator.publisher.update_host(host.name, containerd=self.version)

@@ -13,11 +13,13 @@ from kubefort.kubeadm.documents import merged
 from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes.node_labels import is_role_taint, merge_taints, node_patch
 from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of
 from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.nodes import pressures
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 
@@ -78,7 +80,7 @@ class Controller:
     async def step(self, nodes: dict[str, Seen]) -> None:
         """Remember the Nodes that exist, and put back those that are gone or were registered again."""
         coordinator, record = self._coordinator, self._coordinator.records.require_cluster()
-        coordinator.pressured_nodes = {name for name, each in nodes.items() if each.has_pressure}
+        coordinator.memory(Background).pressured_nodes = {name for name, each in nodes.items() if each.has_pressure}
         running = {each.state.kind for each in coordinator.records.operations() if each.state.status == "running"}
         if record.unconfirmed or record.data_problem or running.intersection(_REPLACING_DATA):
             self._known = {}

@@ -10,6 +10,7 @@ from kubefort.model.etcd_copies import LIMIT_REACHED
 from kubefort.model.etcd_operation import DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
 from kubefort.system.paths import ETCD_DATA
+
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kubefort.model.etcd_operation import DefragmentEtcdArguments
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.features.etcd_repair.defragment_phases import ClearAlarm, CompactEtcd, DefragmentEtcd

@@ -11,10 +11,11 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.text import one_line
 from kubefort.system.retry import within
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.etcd_repair.decision import may_be_alive
-from msgspec.structs import replace
 
 TIMEOUT_S = 2.0
 

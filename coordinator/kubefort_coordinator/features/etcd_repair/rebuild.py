@@ -8,10 +8,12 @@ from typing import ClassVar
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RebuildEtcdArguments
+
 from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, transfer_leadership
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
@@ -114,6 +116,7 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="rebuild-etcd",
     arguments=RebuildEtcdArguments,
+    needs=concurrency.JOIN,
     title=lambda arguments: f"Rebuild the etcd member on {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,

@@ -11,8 +11,11 @@ from collections.abc import Hashable
 
 from kubefort.errors import KubefortError
 from kubefort.system import log
+
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.health import cluster, pod_events
+from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import check, findings, objects
 
 LOG = log.get("applications")
@@ -66,10 +69,12 @@ class Controller:
     async def _read_api(self, recent_s: float) -> None:
         coordinator, results = self._coordinator, self._coordinator.connectivity
         found = await cluster.check_api(coordinator, "background")
-        coordinator.api_problems = found.problems
+        coordinator.memory(Background).api_problems = found.problems
         failed = pod_events.not_started(found.events, coordinator.clock(), recent_s)
         self._from_api = {(node, uid) for uid, node in failed.items()}
-        self._from_api |= {("", coordinator.core.edits)} if coordinator.core.edits else set()
+        self._from_api |= (
+            {("", coordinator.memory(CoreObjects).edits)} if coordinator.memory(CoreObjects).edits else set()
+        )
         if results.has_leftovers:
             await objects.delete(coordinator.kubernetes(), results.runs)
             results.has_leftovers = False

@@ -15,12 +15,13 @@ from kubefort.model import fleet, health
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import ClusterHealth, HostHealth, Problem, Reason
 from kubefort.model.status import Check
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.background import Latest
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.health import cluster, hosts
 from kubefort_coordinator.features.health.hosts import Timeouts
-from msgspec.structs import replace
 
 LIVE_WORKERS = 20
 """A quick check asks all control-plane hosts, and this many workers. A fleet with no more workers is small."""
@@ -151,13 +152,13 @@ class Checker:
         failing = [row for row in selected if row.checks][: LIVE_WORKERS // 2]
         self._turn = (self._turn + LIVE_WORKERS) % max(1, len(selected))
         in_turn = (*failing, *selected[self._turn : self._turn + LIVE_WORKERS], *selected[:LIVE_WORKERS])
-        silent = self._coordinator.health_checks.silent
+        silent = self._coordinator.questions.health.silent
         suspects = [row.name for row in selected if row.name in silent][: LIVE_WORKERS // 4]
         return [*planes, *[*dict.fromkeys((*suspects, *(row.name for row in in_turn)))][:LIVE_WORKERS]]
 
     def _still_silent(self, rows: Sequence[fleet.Row], asked: Collection[str]) -> list[str]:
         """Return the connected hosts that were not asked now, and have not even acknowledged an earlier check."""
-        silent, since = self._coordinator.health_checks.silent, time.monotonic() - STILL_SILENT_S
+        silent, since = self._coordinator.questions.health.silent, time.monotonic() - STILL_SILENT_S
         others = (row.name for row in rows if row.name in silent and row.state not in fleet.DISCONNECTED)
         return [name for name in others if name not in asked and silent[name] <= since]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -12,12 +13,14 @@ from kubefort.errors import KubefortError, TimedOut
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.features.addons import drift
 from kubefort_coordinator.features.addons import own_objects as core
 from kubefort_coordinator.features.addons import readiness as addons
+from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.addons.readiness import COREDNS, SYSTEM, AddonState
 from kubefort_coordinator.features.health import extensions, nodes, pod_events
 from kubefort_coordinator.features.health.network import check_pod_subnets, check_policies, has_enforcer
@@ -29,6 +32,14 @@ API_TIMEOUT_S = 18.0
 EDITS_TIMEOUT_S = 2.0
 STAGGER_S = 0.1
 """The head start of each API server over the next, when looking for one that is ready."""
+
+
+@dataclass
+class Background:
+    """What the controllers have last seen: the problems of a background check, and the Nodes with a bad condition."""
+
+    api_problems: Sequence[Problem] = ()
+    pressured_nodes: set[str] = field(default_factory=set)
 
 
 class ApiResult(NamedTuple):
@@ -72,7 +83,7 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
         api, network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
         installed, pressured = (
             addons.installed(coordinator, essential=depth == "background"),
-            coordinator.pressured_nodes,
+            coordinator.memory(Background).pressured_nodes,
         )
         states, of_nodes, owned, extended, events, _ = await asyncio.gather(
             asyncio.gather(*(addons.check(api, addon, away=away) for addon in installed)),
@@ -82,12 +93,21 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
             read_events(api),
             core.check(coordinator, api, permissions=depth != "quick"),
         )
-        missing = {*map(str, coordinator.core.missing)}
+        missing = {*map(str, coordinator.memory(CoreObjects).missing)}
         workloads = (state.problem for state in states if state.problem and str(state.addon) not in missing)
         evicted = [*pod_events.evictions(events, coordinator.clock())]
         if depth == "quick":
-            evicted = [each for each in coordinator.api_problems if each.reason == Reason.PODS_EVICTED]
-        found = [*of_nodes, *evicted, *core.problems(coordinator.core.missing), *extended, *owned, *workloads]
+            evicted = [
+                each for each in coordinator.memory(Background).api_problems if each.reason == Reason.PODS_EVICTED
+            ]
+        found = [
+            *of_nodes,
+            *evicted,
+            *core.problems(coordinator.memory(CoreObjects).missing),
+            *extended,
+            *owned,
+            *workloads,
+        ]
         return ApiResult(states, found, events=events)
 
     async def read_or_repeat() -> ApiResult:

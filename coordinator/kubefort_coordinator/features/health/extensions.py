@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line
+
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
 from kubefort_coordinator.core.util.text import argument
 

@@ -13,6 +13,7 @@ from kubefort.model import health, tunnel
 from kubefort.model.health import HostHealth, Problem, Reason
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.fan_out import fan_out
@@ -108,7 +109,7 @@ class Answers:
 
 async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts = Timeouts()) -> Answers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
-    answers, durations, checks = Answers(), list[float](), coordinator.health_checks
+    answers, durations, checks = Answers(), list[float](), coordinator.questions.health
     asked = [name for name in names if coordinator.sessions.session(name).connections]
     asked_at: dict[str, float] = {}
 
@@ -143,7 +144,7 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
 
 def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> list[Problem]:
     """Report the hosts whose current health is unknown. Silence is an error only if it has lasted for `silent_s`."""
-    found, checks, now = [], coordinator.health_checks, time.monotonic()
+    found, checks, now = [], coordinator.questions.health, time.monotonic()
     stuck = {
         name
         for name in answers.timed_out

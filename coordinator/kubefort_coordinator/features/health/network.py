@@ -7,12 +7,10 @@ from collections.abc import Sequence
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
+
 from kubefort_coordinator.core.checks.pod_subnets import NO_POD_CIDR, capacities
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.util.text import format_names
-
-PLUGIN_NOT_READY = "NetworkPluginNotReady"
-"""The reason that the container runtime gives (CRI), which kubelet copies into the message of the Ready condition."""
 
 ENFORCERS = (
     *("calico-node", "calico/node", "cilium-agent", "cilium/cilium", "kube-router", "kube-network-policies"),
@@ -21,13 +19,6 @@ ENFORCERS = (
 """Parts of the container or image names of the node agents that implement NetworkPolicy."""
 FULL_RATIO = 0.8
 """The share of a pod subnet from which its use is reported."""
-
-
-def lacks_plugin(node: Object | None) -> bool:
-    """Return whether a Node is not Ready because its container runtime has no network configuration."""
-    conditions = (node or {}).get("status", {}).get("conditions") or ()
-    ready: Object = next((each for each in conditions if each.get("type") == "Ready"), {})
-    return ready.get("status") == "False" and PLUGIN_NOT_READY in ready.get("message", "")
 
 
 def plugin_missing(hosts: Sequence[str]) -> Problem:

@@ -8,14 +8,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from kubefort.model.document import Object
 from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
 from kubefort.model.text import one_line
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, readiness
+
+from kubefort_coordinator.core.clients.kubernetes.client import MANY, SAMPLES, KubernetesClient, lacks_plugin, readiness
 from kubefort_coordinator.core.clients.kubernetes.node_labels import is_role_taint
 from kubefort_coordinator.core.util.text import argument, format_names
-from kubefort_coordinator.features.health.network import lacks_plugin, plugin_missing
-
-MANY = 50
-"""Of more Nodes or pods than this, only a table is read, and then SAMPLES of the objects that are not ready."""
-SAMPLES = 8
+from kubefort_coordinator.features.health.network import plugin_missing
 
 _CORDONED = "node.kubernetes.io/unschedulable"
 _EVICTS = "the kubelet evicts pods and accepts no new ones"

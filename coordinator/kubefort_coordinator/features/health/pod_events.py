@@ -11,6 +11,7 @@ from kubefort.model.connectivity import NAMESPACE
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import duration, one_line
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.util.text import argument, format_names
 

@@ -9,6 +9,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.text import format_names

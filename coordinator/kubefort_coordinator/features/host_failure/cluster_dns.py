@@ -15,6 +15,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.versions import parse
 from kubefort.system import log
+
 from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import BUDGET, disruption_budget, missing_placement

@@ -14,6 +14,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.versions import parse
 from kubefort.system import log
 from kubefort.system.reachability import is_reachable
+
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator

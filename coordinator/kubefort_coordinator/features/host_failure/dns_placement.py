@@ -1,4 +1,4 @@
-"""Decide how many CoreDNS pods a cluster needs, and which one to move. No I/O; controllers/cluster_dns.py acts."""
+"""Decide how many CoreDNS pods a cluster needs, and which one to move. No I/O; `cluster_dns` acts."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from kubefort.kubeadm.names import ZONE
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 

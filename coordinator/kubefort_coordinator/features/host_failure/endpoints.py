@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterable, Sequence
 from urllib.parse import urlencode
 
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER, ApiError, KubernetesClient
-from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, object_path
+from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, SERVICE_NAME, object_path
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
-from kubefort_coordinator.features.service_addresses.client import SERVICE_NAME
 
 REASON = "KubefortHostUnreachable"
 AT_ONCE = 16

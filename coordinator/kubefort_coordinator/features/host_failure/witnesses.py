@@ -13,6 +13,7 @@ from kubefort.kubeadm.proxy import proxy_ports
 from kubefort.model import bgp
 from kubefort.model.health import Life
 from kubefort.v1 import fleet_pb2
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
 
@@ -63,7 +64,7 @@ def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False)
     def rack(of: HostRecord) -> tuple[str, ...]:
         return of.labels.get(ZONE, ""), *(peer.address for peer in bgp.peers_of(settings, of))
 
-    own, unanswered = rack(host), coordinator.probes.unanswered
+    own, unanswered = rack(host), coordinator.questions.probes.unanswered
     now = time.monotonic()
     candidates = [
         (now - unanswered.get(each.name, now) >= TIMEOUT_S, rack(each), each)
@@ -95,7 +96,7 @@ async def probe(coordinator: Coordinator, host: HostRecord, kernel_s: float = 0.
         question = fleet_pb2.ProbeHost(address=host.address, ports=ports, controls=controls, kernel_s=kernel_s)
         started = time.monotonic()
         try:
-            life, detail = await coordinator.probes.ask(witness.name, question, timeout)
+            life, detail = await coordinator.questions.probes.ask(witness.name, question, timeout)
         except TimeoutError:
             return Statement(witness.name, "unknown", "its agent did not report a result")
         if life == "gone" and time.monotonic() - started > timeout:  # this process was stalled

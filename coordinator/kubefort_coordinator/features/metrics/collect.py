@@ -22,19 +22,22 @@ from kubefort.model.health import ClusterHealth, Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.system import paths
+from msgspec.structs import replace
+from prometheus_client import ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.metrics_core import Metric as Family
+
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.state.records import ClusterRecord, OperationRecord
+from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import findings as connectivity
 from kubefort_coordinator.features.metrics import catalog, hosts
 from kubefort_coordinator.features.metrics.catalog import Metric, Sample
 from kubefort_coordinator.features.service_addresses import holders
-from msgspec.structs import replace
-from prometheus_client import ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-from prometheus_client.metrics_core import Metric as Family
+from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
 BATCH = 100
 """Hosts that are rendered before the event loop runs other work."""
@@ -117,7 +120,9 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     await asyncio.sleep(0)
     overview, _ = with_hosts(overview, rows, NO_HOSTS, described.__getitem__)
     of_pods = connectivity.problems(connectivity.current(coordinator), coordinator.monotonic(), unchecked=False)
-    page.add(_problems(replace(overview, health=ClusterHealth((*coordinator.api_problems, *of_pods)))))
+    page.add(
+        _problems(replace(overview, health=ClusterHealth((*coordinator.memory(Background).api_problems, *of_pods))))
+    )
     page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in overview.fleet_cas), ())])
     if cluster is not None:
         await asyncio.sleep(0)
@@ -198,7 +203,9 @@ def _service_addresses(coordinator: Coordinator, overview: Overview) -> Iterator
         yield catalog.ADDRESS_HOLDERS, len(each.holders), (each.address, each.service)
     reasons = Counter(dict.fromkeys(_ADDRESS_FAULTS, 0))
     # An overview has only the first of these problems.
-    reasons.update(each.reason for each in (*holders.faults(coordinator), *coordinator.services.problems))
+    reasons.update(
+        each.reason for each in (*holders.faults(coordinator), *coordinator.memory(ServiceProgress).problems)
+    )
     for reason, count in reasons.items():
         yield catalog.ADDRESS_PROBLEMS, count, (reason,)
 

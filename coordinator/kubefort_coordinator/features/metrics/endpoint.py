@@ -18,6 +18,7 @@ import h11
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.pki import identity
 from kubefort.system import log
+
 from kubefort_coordinator.core.api.transport.connection import Connection
 from kubefort_coordinator.core.api.transport.limits import KIB, Limits, Quota
 from kubefort_coordinator.core.api.transport.listener import Listener

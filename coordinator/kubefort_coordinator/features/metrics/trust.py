@@ -13,6 +13,7 @@ from pathlib import Path
 from kubefort.errors import Refused, Unavailable
 from kubefort.pki import identity
 from kubefort.system import files, paths
+
 from kubefort_coordinator.core.api.authorization import Caller, check_key, require_role
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records import Records

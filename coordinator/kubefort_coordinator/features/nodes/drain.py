@@ -9,8 +9,9 @@ from collections.abc import Callable
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.operation import NodeArguments
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine import concurrency, journal
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode
@@ -26,20 +27,30 @@ def require_node(name: str, coordinator: Coordinator) -> None:
         raise Refused(f"{name} has not joined the cluster yet", "run `kfctl nodes` to check its state")
 
 
-def _kind(name: str, phase: Callable[[NodeArguments], Phase]) -> OperationType:
+def require_staying(name: str, coordinator: Coordinator) -> None:
+    """Raise Refused if the host has not joined the cluster, or is being removed from it."""
+    require_node(name, coordinator)
+    for each in coordinator.records.operations():
+        if (each.state.kind, each.state.status) == ("reset", "running") and name in each.hosts:
+            hint = f"wait for it to finish, or run `kfctl operation abort {each.state.id}`"
+            raise Refused(f"another operation is running: {each.state.title} ({each.state.id})", hint)
+
+
+def _kind(name: str, needs: concurrency.Needs, phase: Callable[[NodeArguments], Phase]) -> OperationType[NodeArguments]:
     return OperationType(
         name=name,
         arguments=NodeArguments,
+        needs=needs,
         title=lambda arguments: f"{name.capitalize()} {arguments.host}",
         hosts=lambda arguments: (arguments.host,),
         phases=lambda arguments, _: (phase(arguments),),
-        check=lambda arguments, coordinator: require_node(arguments.host, coordinator),
+        check=lambda arguments, coordinator: require_staying(arguments.host, coordinator),
     )
 
 
-CORDON = _kind("cordon", lambda arguments: CordonNode(arguments.host))
-DRAIN = _kind("drain", lambda arguments: DrainNode(arguments.host, arguments.drain))
-UNCORDON = _kind("uncordon", lambda arguments: UncordonNode(arguments.host))
+CORDON = _kind("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))
+DRAIN = _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain))
+UNCORDON = _kind("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))
 
 
 async def abort_uncordoned(coordinator: Coordinator) -> None:

@@ -10,6 +10,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import LabelArguments, NodeChange
 from kubefort.model.versions import ROLE_KEYS
+
 from kubefort_coordinator.core.checks import bgp_peers
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.node_labels import (
@@ -19,6 +20,7 @@ from kubefort_coordinator.core.clients.kubernetes.node_labels import (
 )
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.nodes import drain
@@ -55,7 +57,7 @@ class LabelNode(Phase):
 
 def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a role label."""
-    drain.require_node(arguments.host, coordinator)
+    drain.require_staying(arguments.host, coordinator)
     change = arguments.change
     labels = {key: value or "" for key, value in change.labels.items()}
     problems = [each.message for each in check_labels_and_taints("", labels, change.taints)]
@@ -91,6 +93,7 @@ def title(arguments: LabelArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="label",
     arguments=LabelArguments,
+    needs=concurrency.LABEL,
     title=title,
     hosts=lambda arguments: (arguments.host,),
     phases=lambda arguments, _: (LabelNode(arguments.host, arguments.change),),

@@ -7,8 +7,9 @@ from typing import Literal
 
 from kubefort.errors import KubefortError
 from kubefort.system import shutdown
-from kubefort_coordinator.core.context import Coordinator
 from msgspec.structs import replace
+
+from kubefort_coordinator.core.context import Coordinator
 
 
 def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboot"]) -> None:

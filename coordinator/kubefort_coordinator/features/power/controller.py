@@ -1,4 +1,4 @@
-"""Fence, power on or power cycle missing hosts, if `fencing.enabled` is set. cluster/unattended decides."""
+"""Fence, power on or power cycle missing hosts, if `fencing.enabled` is set. `decision` has the rules."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from kubefort.model.access import AuditEntry
 from kubefort.model.power_record import FenceArguments, PowerArguments
 from kubefort.model.power_refusal import Refusal
 from kubefort.system import log
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HostRecord
@@ -19,8 +21,7 @@ from kubefort_coordinator.features.power import evidence
 from kubefort_coordinator.features.power.decision import FENCE_WAIT_S, SETTLE_S, Action, Evidence, decide
 from kubefort_coordinator.features.power.evidence import Census, Checks
 from kubefort_coordinator.features.power.guards import FENCE, POWER
-from kubefort_coordinator.features.power.memory import Absence
-from msgspec.structs import replace
+from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
 LOG = log.get("fencing")
 
@@ -81,7 +82,11 @@ class Controller:
         coordinator, absent = self._coordinator, self._absent()
         for name in self._watches.keys() - absent.keys():
             self._withdraw_failure(name)
-        for known in (self._watches, coordinator.absences, coordinator.fence_refusals):
+        for known in (
+            self._watches,
+            coordinator.memory(PowerMemory).absences,
+            coordinator.memory(PowerMemory).fence_refusals,
+        ):
             for name in known.keys() - absent.keys():
                 del known[name]
         if not absent:
@@ -92,7 +97,7 @@ class Controller:
             absence, watch = evidence.absence_of(coordinator, name), self._watches.get(name)
             if watch is None or watch.absence is not absence or name in switching:
                 self._watches[name] = _Watch(absence)
-                coordinator.fence_refusals.pop(name, None)
+                coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
         due, now = list[str](), coordinator.monotonic()
         for name, watch in sorted(self._watches.items(), key=lambda each: each[1].due):
             if watch.due > now or len(due) + len(switching) >= 2 * AT_ONCE:
@@ -195,7 +200,7 @@ class Controller:
         coordinator.publisher.update_host(name, power=record)
         absence.bmc_returned, absence.power = False, None
         self._watches[name] = _Watch(absence)
-        coordinator.fence_refusals.pop(name, None)
+        coordinator.memory(PowerMemory).fence_refusals.pop(name, None)
         why = "its BMC says that it is off" if found.is_off else "its reboot hangs"
         why = f"its agent, its kubelet and the probes are silent ({found.witnesses})" if fences else why
         coordinator.events.record(name, "HostLost", f"started {state.id} ({state.title}): {why}", warning=True)
@@ -221,12 +226,14 @@ class Controller:
             return None
         if state and state.status == "failed":
             return Refusal("AttemptFailed", f"operation {state.id} failed: {state.error}", state.hint)
-        return coordinator.fence_refusals.get(name) or Refusal("AttemptFailed", "the last attempt failed")
+        return coordinator.memory(PowerMemory).fence_refusals.get(name) or Refusal(
+            "AttemptFailed", "the last attempt failed"
+        )
 
     def _refuse(self, name: str, refusal: Refusal) -> None:
         """Keep the refusal for the views. Record each reason once, but none that an ordinary restart or fence has."""
         coordinator, absence = self._coordinator, evidence.absence_of(self._coordinator, name)
-        coordinator.fence_refusals[name] = refusal
+        coordinator.memory(PowerMemory).fence_refusals[name] = refusal
         quiet_s = FENCE_WAIT_S if refusal.reason in ("NoEvidence", "JustElected") else SETTLE_S
         if refusal.reason not in absence.reported and coordinator.monotonic() - absence.since >= quiet_s:
             expected = refusal.reason in ("SwitchedOff", "Paused", "InOperation", "Rebooting", "Booting")

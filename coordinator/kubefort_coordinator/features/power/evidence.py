@@ -13,6 +13,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.power import PowerReading
 from kubefort.model.power_refusal import Refusal
 from kubefort.model.reboot import RebootArguments
+
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
@@ -20,7 +21,7 @@ from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, Evidence, decide
-from kubefort_coordinator.features.power.memory import Absence
+from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
 LAPSE_S = 86400.0
 """A host that fails later than this after an unattended power-on gets another one."""
@@ -62,9 +63,12 @@ def census(coordinator: Coordinator) -> Census:
 
 def absence_of(coordinator: Coordinator, name: str) -> Absence:
     """Return the current absence of a disconnected host."""
-    disconnected_at, known = coordinator.sessions.session(name).disconnected_at, coordinator.absences.get(name)
+    disconnected_at, known = (
+        coordinator.sessions.session(name).disconnected_at,
+        coordinator.memory(PowerMemory).absences.get(name),
+    )
     if known is None or known.disconnected_at != disconnected_at:
-        known = coordinator.absences[name] = Absence(disconnected_at, coordinator.monotonic())
+        known = coordinator.memory(PowerMemory).absences[name] = Absence(disconnected_at, coordinator.monotonic())
     return known
 
 

@@ -3,7 +3,7 @@
     power off ─▶ confirm ─▶ taint ─▶ delete the pods, wait for the volumes ─▶ (power on)
 
 A host can return at any time, so the taint and each deletion follow a confirmation of their own. For the taint's
-removal, see controllers.returned_hosts.
+removal, see `returned_hosts`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.power_record import Fence, FenceArguments
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
@@ -22,7 +24,6 @@ from kubefort_coordinator.features.nodes import drain
 from kubefort_coordinator.features.power import guards, operation
 from kubefort_coordinator.features.power.operation import POLL_INTERVAL_S, ConfirmOff, PowerOff, PowerOn, PowerPhase
 from kubefort_coordinator.features.power.switch import last_reading
-from msgspec.structs import replace
 
 CONFIRMATION_VALID_S = 900.0
 """For how long an operator's --confirm-off counts."""
@@ -163,6 +164,7 @@ async def live_check(arguments: FenceArguments, coordinator: Coordinator) -> boo
 OPERATION_TYPE = OperationType(
     name=guards.FENCE,
     arguments=FenceArguments,
+    needs=guards.NEEDS,
     title=lambda arguments: f"Fence {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,

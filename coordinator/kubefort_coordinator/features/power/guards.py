@@ -12,17 +12,21 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.power import PowerReading
 from kubefort.system import reachability
+
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, quorum, without_quorum
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.concurrency import Needs, Time
 from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch
 
 POWER, FENCE = "node-power", "node-fence"
 """The kinds of operation that switch a host."""
+NEEDS = Needs("power", exclusive=("host/power",), yields_to=None, waits=Time.SECONDS)
+"""Any other operation may be waiting for one of these, so they conflict only with each other."""
 IN_FLIGHT_S = 2.0
 """A report that arrives this soon after a host was switched off may have been sent before."""
 

@@ -7,23 +7,45 @@ confirm that too few members have power for any leader to exist. Nothing is jour
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Protocol
 
 from kubefort.errors import KubefortError
+from kubefort.model.coordinators import Coordinators
+from kubefort.model.power import PowerReading
 from kubefort.system import log
+
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records import HostRecord, Records
-from kubefort_coordinator.features.power import switch
+from kubefort_coordinator.core.state.store import Store
+from kubefort_coordinator.core.state.store.sqlite import copy_database
+from kubefort_coordinator.features.backups import backup_file
+from kubefort_coordinator.features.power import guards, switch
 from kubefort_coordinator.features.power.bmc.call import PowerError
 from kubefort_coordinator.features.power.evidence import LAPSE_S, switched_off
-from kubefort_coordinator.features.replication.replica import Replica
 
 LOG = log.get("election")
 INTERVAL_S = 20.0
+
+
+class Follower(Protocol):
+    """What this module needs of features.replication.replica.Replica."""
+
+    @property
+    def store(self) -> Store: ...
+    @property
+    def config(self) -> Coordinators: ...
+    @property
+    def in_thread(self) -> Callable[[Callable[[], None]], Awaitable[None]]: ...
+    def require_no_competing_leader(self, timeout: float) -> None: ...
+    def catch_up_without_quorum(self) -> None: ...
 
 
 @dataclass
@@ -39,7 +61,7 @@ class LostQuorum:
         """Note that etcd works."""
         self._due = None
 
-    async def power_on_if_due(self, replica: Replica) -> None:
+    async def power_on_if_due(self, replica: Follower) -> None:
         """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
         self._due = self._due or time.monotonic() + INTERVAL_S
         if time.monotonic() < self._due:
@@ -55,7 +77,7 @@ class LostQuorum:
         finally:
             self._due = time.monotonic() + INTERVAL_S
 
-    async def _off_majority(self, replica: Replica) -> set[str]:
+    async def _off_majority(self, replica: Follower) -> set[str]:
         """Return the members that are off, if the rest cannot have quorum."""
         records = Records(replica.store)
         members, pki = _members(records), Pki(self.directory)
@@ -98,3 +120,18 @@ def _members(records: Records) -> list[HostRecord]:
     if record is None or record.unconfirmed or not record.cluster.fencing.enabled:
         return []
     return [each for each in records.control_plane_hosts() if each.etcd is not None]
+
+
+async def local_power(state_dir: Path, name: str, *, on: bool, force: bool) -> PowerReading:
+    """Return what a host's BMC reports, and then power the host on if `on` is set. Uses a copy of the state."""
+    with (
+        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
+        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
+    ):
+        host = coordinator.records.require_host(name)
+        if not on:
+            return await guards.require_reading(coordinator, host, "status")
+        if host.power.fence and not host.power.fence.pods_gone and not force:
+            raise guards.still_fencing(name, "its pods cannot be listed without a leader")
+        with audit.local_command(state_dir, "PowerOn", host=name):
+            return await switch.switch(coordinator, host, on=True)

@@ -1,11 +1,14 @@
-"""What a coordinator has observed since a host's agent disconnected. In memory: a new leader observes for itself."""
+"""What this coordinator has observed about BMCs and missing hosts. A new leader observes for itself."""
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf
 
-from kubefort.model.power import PowerReading
+from kubefort.model.power import Bmc, PowerReading
+from kubefort.model.power_refusal import Refusal
 
 
 @dataclass
@@ -38,3 +41,21 @@ class Absence:
     attempts: int = 0
     attempted_at: float = -inf
     succeeded: str = ""
+
+
+@dataclass
+class PowerMemory:
+    """What is known about each host, by its name, and the limits on calls to BMCs.
+
+    Attributes:
+        readings: The newest reading, with the BMC that it is from.
+        fence_refusals: Why a missing host is not fenced.
+        locks: One for each BMC, by its address and port.
+        reads: Each read is a process of about 40 MB.
+    """
+
+    readings: dict[str, tuple[Bmc, PowerReading]] = field(default_factory=dict)
+    absences: dict[str, Absence] = field(default_factory=dict)
+    fence_refusals: dict[str, Refusal] = field(default_factory=dict)
+    locks: defaultdict[tuple[str, int], asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(16))

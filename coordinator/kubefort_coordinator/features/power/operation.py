@@ -7,12 +7,14 @@ from typing import ClassVar
 
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.power_record import PowerArguments, PowerRecord
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import evidence, guards, switch
-from msgspec.structs import replace
+from kubefort_coordinator.features.power.memory import PowerMemory
 
 POLL_INTERVAL_S = 1.0
 
@@ -122,7 +124,9 @@ class PowerOn(PowerPhase):
         if self.unattended and not coordinator.sessions.session(self.host).connections:
             evidence.require_allowed(coordinator, coordinator.records.require_host(self.host), "power on")
             save(coordinator, self.host, powered_on_at=coordinator.clock())  # first, so that a crash cannot lose it
-        if absence := coordinator.absences.get(self.host):  # unlike `on_at`, this holds if the clock is set forward
+        if absence := coordinator.memory(PowerMemory).absences.get(
+            self.host
+        ):  # unlike `on_at`, this holds if the clock is set forward
             absence.powered_at = coordinator.monotonic()
         before = await switch.switch(coordinator, host, on=True)
         if before.state != "on":
@@ -205,6 +209,7 @@ def warnings(arguments: PowerArguments, coordinator: Coordinator) -> tuple[str, 
 OPERATION_TYPE = OperationType(
     name=guards.POWER,
     arguments=PowerArguments,
+    needs=guards.NEEDS,
     title=lambda arguments: f"Power {arguments.action} {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,

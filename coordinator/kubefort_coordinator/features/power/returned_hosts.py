@@ -8,13 +8,14 @@ import contextlib
 from kubefort.errors import KubefortError
 from kubefort.system import log
 from kubefort.system.retry import within
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.features.power.guards import has_reported, operation_on
-from msgspec.structs import replace
 
 LOG = log.get("power")
 POLL_INTERVAL_S = 2.0

@@ -10,13 +10,15 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput
 from kubefort.model.operation import PowerSettingsArguments
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.power import switch
-from msgspec.structs import replace
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,7 @@ def title(arguments: PowerSettingsArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="power-settings",
     arguments=PowerSettingsArguments,
+    needs=concurrency.LABEL,
     title=title,
     hosts=lambda _: (),
     phases=lambda arguments, _: (RecordPowerSettings(arguments=arguments),),

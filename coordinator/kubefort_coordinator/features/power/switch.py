@@ -6,11 +6,13 @@ import contextlib
 
 from kubefort.errors import KubefortError
 from kubefort.model.power import PowerFailure, PowerReading, parse_address, uuid_forms
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records import HostRecord, Records
 from kubefort_coordinator.features.power.bmc.call import Action, PowerError, Request, call
-from msgspec.structs import replace
+from kubefort_coordinator.features.power.memory import PowerMemory
 
 HINTS: dict[PowerFailure, str] = {
     "no-bmc": "set the host's `bmc` in cluster.yaml, and run `kfctl apply`",
@@ -33,7 +35,7 @@ async def read(coordinator: Coordinator, host: HostRecord) -> PowerReading:
 
 def last_reading(coordinator: Coordinator, host: HostRecord) -> PowerReading | None:
     """Return the newest reading of the host's current BMC since it was last switched, from memory."""
-    bmc, reading = coordinator.power_readings.get(host.name, (None, None))
+    bmc, reading = coordinator.memory(PowerMemory).readings.get(host.name, (None, None))
     return reading if bmc == host.bmc else None
 
 
@@ -60,16 +62,16 @@ async def switch(coordinator: Coordinator, host: HostRecord, on: bool) -> PowerR
 async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> PowerReading:
     if (bmc := host.bmc) is None or (address := parse_address(bmc.address)) is None:
         return PowerReading(failure="no-bmc", message="the host has no BMC", time=coordinator.clock())
-    turn = coordinator.bmc_reads if action == "read" else contextlib.nullcontext()
-    async with turn, coordinator.bmc_locks[address.host, address.port]:
+    turn = coordinator.memory(PowerMemory).reads if action == "read" else contextlib.nullcontext()
+    async with turn, coordinator.memory(PowerMemory).locks[address.host, address.port]:
         if action != "read":
             await coordinator.records.store.durable()
-            coordinator.power_readings.pop(host.name, None)
+            coordinator.memory(PowerMemory).readings.pop(host.name, None)
         asked = coordinator.clock()
         reading = await ask_without_leader(coordinator.records, coordinator.pki, host, action)
         reading = replace(reading, time=asked, message=reading.message and f"BMC {bmc.address}: {reading.message}")
         if action == "read":
-            coordinator.power_readings[host.name] = (bmc, reading)
+            coordinator.memory(PowerMemory).readings[host.name] = (bmc, reading)
         return reading
 
 
@@ -94,4 +96,4 @@ def record_uuid(coordinator: Coordinator, name: str) -> None:
     host, status = coordinator.records.require_host(name), coordinator.sessions.session(name).status
     if host.bmc and status and (uuid := status.facts.product_uuid) not in ("", host.facts.product_uuid):
         coordinator.publisher.update_host(name, facts=replace(host.facts, product_uuid=uuid))
-        coordinator.power_readings.pop(name, None)
+        coordinator.memory(PowerMemory).readings.pop(name, None)

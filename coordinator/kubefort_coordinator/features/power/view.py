@@ -10,11 +10,13 @@ from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Absence, HostPower
 from kubefort.model.power import PowerFailure, PowerReading, PowerState
 from kubefort.model.power_record import PowerRecord
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.power import switch
+from kubefort_coordinator.features.power.memory import PowerMemory
 
 AT_ONCE = 8
 """The most BMCs that `poll`, or all checks together, read at a time. Each takes a process."""
@@ -52,7 +54,7 @@ def of_host(coordinator: Coordinator, host: HostRecord) -> HostPower | None:
         host.bmc is not None,
         reading,
         host.power,
-        coordinator.fence_refusals.get(host.name),
+        coordinator.memory(PowerMemory).fence_refusals.get(host.name),
     )
 
 
@@ -101,12 +103,11 @@ async def poll(coordinator: Coordinator) -> None:
 class BmcCheck:
     """Checks for `kfctl doctor` that BMCs answer, and belong to their hosts."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator, self._slots = coordinator, asyncio.Semaphore(AT_ONCE)
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(AT_ONCE)
 
-    async def problems(self, names: Collection[str]) -> list[Problem]:
+    async def problems(self, coordinator: Coordinator, names: Collection[str]) -> list[Problem]:
         """Read the BMCs of these hosts for at most CHECK_S seconds, starting with those that were read longest ago."""
-        coordinator = self._coordinator
         hosts = [host for host in coordinator.records.hosts() if host.bmc is not None and host.name in names]
         remaining = _oldest_first(coordinator, hosts)[::-1]
 

@@ -21,18 +21,20 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments, drain_settings, suspends_schedule
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
+from msgspec.structs import replace
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import etcd_members, host_health
 from kubefort_coordinator.core.clients.kubernetes.drain import pods_of
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.core.phases import cordon, drain
+from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.state.records import OperationRecord, RebootState
 from kubefort_coordinator.core.util.text import first_lines, format_names
-from kubefort_coordinator.features.health.connectivity.gate import return_to_service
-from msgspec.structs import replace
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
 POWER_CYCLE_S = 120.0
@@ -128,6 +130,7 @@ def title(arguments: RebootArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="reboot",
     arguments=RebootArguments,
+    needs=concurrency.UPGRADE,
     title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
@@ -235,7 +238,7 @@ class RebootNodes(BatchPhase):
         if state.request is not None and await _endangers_quorum(coordinator, name):
             _save(coordinator, name, replace(state, request=None))
             return f"etcd to tolerate a reboot of {name}"
-        cycle_s = self.arguments.timeout_s + POWER_CYCLE_S  # see controllers.power
+        cycle_s = self.arguments.timeout_s + POWER_CYCLE_S  # see features.power.controller
         if status is None:
             fencing = coordinator.records.require_cluster().cluster.fencing
             is_cycled = fencing.enabled and coordinator.records.require_host(name).bmc is not None
@@ -266,7 +269,7 @@ class RebootNodes(BatchPhase):
 
     async def _health(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
         version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
-        if wait := await host_health.node(coordinator, name, version):
+        if wait := await host_health.node_blocker(coordinator, name, version):
             return wait
         node = await coordinator.kubernetes().get("Node", name) or {}
         # After a fast reboot, the node can still be Ready from the previous boot.
@@ -287,7 +290,7 @@ class RebootNodes(BatchPhase):
         wait = await drain.drain_host(coordinator, name, settings)
         if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
             # The gate was passed before the drain and the update, which may have taken hours.
-            wait = wait or host_health.other_control_plane_healthy(coordinator, name)
+            wait = wait or host_health.other_control_plane_blocker(coordinator, name)
         return wait or _save(coordinator, name, state)
 
     def _limited(self, coordinator: Coordinator, name: str, wait: str, extra_s: float = 0.0) -> str:

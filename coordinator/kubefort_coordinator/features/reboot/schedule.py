@@ -12,6 +12,7 @@ from kubefort.kubeadm.upgrades import max_unavailable_count
 from kubefort.model import windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments, suspends_schedule
+
 from kubefort_coordinator.core.checks import clocks, health_gates, host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.rollout.order import rollout_order
@@ -60,7 +61,12 @@ def _needs_reboot(coordinator: Coordinator, host: HostRecord) -> bool:
 
 
 async def _is_healthy(coordinator: Coordinator, members: list[HostRecord]) -> bool:
-    if any(coordinator.hosts.is_paused(host.name) or host_health.healthy(coordinator, host.name) for host in members):
+    if any(
+        coordinator.hosts.is_paused(host.name) or host_health.health_blocker(coordinator, host.name) for host in members
+    ):
         return False
     baseline = HealthBaseline()
-    return not (await health_gates.nodes(coordinator, baseline) or await health_gates.etcd(coordinator, baseline))
+    return not (
+        await health_gates.nodes_blocker(coordinator, baseline)
+        or await health_gates.etcd_blocker(coordinator, baseline)
+    )

@@ -12,6 +12,7 @@ from math import inf
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.system import log
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 

@@ -15,12 +15,14 @@ from kubefort.kubeadm.run_modes import control_plane_of
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.operation import ConvertArguments, NodeChange
 from kubefort.model.removed_flags import in_version
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health, runtimes
 from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import run_modes, with_run_modes
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
@@ -154,12 +156,14 @@ class Convert(ChangeHosts):
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         for name in self._changing(coordinator, host):
-            if blocker := await host_health.may_stop(coordinator, host.name, name):
+            if blocker := await host_health.stop_blocker(coordinator, host.name, name):
                 return blocker
         return ""
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return next(filter(None, [await host_health.started(coordinator, name, each) for each in self.components]), "")
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return next(
+            filter(None, [await host_health.started_blocker(coordinator, name, each) for each in self.components]), ""
+        )
 
     def hint(self, coordinator: Coordinator) -> str:
         return "to undo the conversion on the other hosts, run `kfctl convert` with the previous run mode"
@@ -213,8 +217,8 @@ class ConvertProxy(Convert):
         coordinator.hosts.require_unpaused(host.name)
         return await self._pod(coordinator, host.name, wanted=True) if self.to == "static-pod" else ""
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return host_health.settled(coordinator, name)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return host_health.settled_blocker(coordinator, name)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         return await self._pod(coordinator, name, wanted=self.to == "static-pod")
@@ -240,6 +244,7 @@ class ConvertProxy(Convert):
 OPERATION_TYPE = OperationType(
     name="convert",
     arguments=ConvertArguments,
+    needs=concurrency.ROLLING,
     title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,

@@ -30,6 +30,7 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import BalancerKind, VipKey
 from kubefort.system import tls
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import bgp_peers, host_health, preflight, vip
 from kubefort_coordinator.core.clients.kubernetes.workloads import rollout_status
@@ -43,6 +44,7 @@ from kubefort_coordinator.core.desired.load_balancers import (
     require_image,
 )
 from kubefort_coordinator.core.desired.render import with_fields, with_run_modes
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -459,7 +461,7 @@ def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_i
         disconnected = coordinator.sessions.session(name).connections <= 0
         if disconnected and coordinator.records.require_host(name).role != CONTROL_PLANE:
             return ""
-        return host_health.settled(coordinator, name)
+        return host_health.settled_blocker(coordinator, name)
 
     waits = [waited_for(name) for name in names]
     return wait_for_all([vip.not_serving(coordinator)] if virtual_ip and not any(waits) else waits, POLL_INTERVAL_S)
@@ -468,6 +470,7 @@ def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_i
 OPERATION_TYPE = OperationType(
     name="load-balancer",
     arguments=LoadBalancerArguments,
+    needs=concurrency.ROLLING,
     title=title,
     hosts=lambda arguments: (),
     phases=phases,

@@ -5,8 +5,10 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model.operation import RestartArguments
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.restart import Restart, now
@@ -58,6 +60,7 @@ def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="restart",
     arguments=RestartArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Restart {arguments.component} on {format_names(arguments.hosts)}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,

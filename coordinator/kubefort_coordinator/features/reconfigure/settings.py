@@ -21,6 +21,7 @@ from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKub
 from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.core.checks import bgp_peers, host_health, runtimes
@@ -28,6 +29,7 @@ from kubefort_coordinator.core.clients.kubernetes.node_labels import label_chang
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
@@ -37,6 +39,7 @@ from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
 from kubefort_coordinator.features.reconfigure import convert, restart
@@ -227,6 +230,7 @@ def title(arguments: ConfigureArguments) -> str:
 OPERATION_TYPE = OperationType(
     name="configure",
     arguments=ConfigureArguments,
+    needs=concurrency.ROLLING,
     title=title,
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
@@ -312,10 +316,10 @@ class RestartWithSettings(_ChangeSettings):
         }
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
-        return await host_health.may_stop(coordinator, host.name, self.component)
+        return await host_health.stop_blocker(coordinator, host.name, self.component)
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return await host_health.started(coordinator, name, self.component)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.started_blocker(coordinator, name, self.component)
 
 
 def restarted_by(old: Cluster, new: Cluster) -> set[str]:
@@ -374,13 +378,13 @@ class Reconfigure(_ChangeSettings):
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         for name in _restarts(coordinator, host, self.components, self.fields) or ():
-            if blocker := await host_health.may_stop(coordinator, host.name, name):
+            if blocker := await host_health.stop_blocker(coordinator, host.name, name):
                 return blocker
         return ""
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
         last = "etcd" if "etcd" in run_modes(coordinator.publisher.spec(name)) else "kubelet"
-        return await host_health.started(coordinator, name, last) or self._sessions(coordinator, name)
+        return await host_health.started_blocker(coordinator, name, last) or self._sessions(coordinator, name)
 
     def _sessions(self, coordinator: Coordinator, name: str) -> str:
         """Wait for the BGP sessions of a host that got new BGP settings."""
@@ -452,7 +456,7 @@ class RemoveCoreComponents(Phase):
                 (budget["kind"], budget["metadata"]["name"], "kube-system", budget["apiVersion"]),
                 ("Deployment", "coredns", "kube-system", "apps/v1"),
             ]
-        refs = (ref for each in coordinator.records.addons() for ref in each.objects)
+        refs = (ref for each in ADDON_TABLE.all(coordinator.records) for ref in each.objects)
         taken = {(ref.kind, ref.name, ref.namespace, ref.api_version) for ref in refs}
         for each in (each for each in doomed if each not in taken):
             await coordinator.kubernetes().delete(*each)

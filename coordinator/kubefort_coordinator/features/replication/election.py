@@ -7,6 +7,7 @@ import threading
 import time
 
 from kubefort.errors import Unavailable
+
 from kubefort_coordinator.features.replication.keyspace import Keyspace
 
 LEADER = "leader"

@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from kubefort.errors import KubefortError, Unavailable, describe
 from kubefort.model.document import Document, decode, encode
 from kubefort.system import log
+
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.migrations import require_supported
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from kubefort.errors import Unavailable
 from kubefort.system import log
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.engine.phase import Wait
 from kubefort_coordinator.core.state.records import Records

@@ -11,6 +11,7 @@ import grpc
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.etcd import rpc_pb2 as rpc
 from kubefort.etcd.rpc_pb2_grpc import KVStub, LeaseStub
+
 from kubefort_coordinator.core.clients.etcd.client import OPTIONS, translated
 
 T = TypeVar("T")

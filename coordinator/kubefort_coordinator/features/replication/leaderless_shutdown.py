@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kubefort.system import files, log, paths
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit

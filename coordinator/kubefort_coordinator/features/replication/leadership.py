@@ -2,7 +2,7 @@
 
     standalone ── three control-plane hosts ──▶ follower ◀──▶ leader ── one, or `store sqlite` ──▶ standalone
 
-A self-upgrade and an etcd restore go to standalone and back by themselves (see operations.ha.store).
+A self-upgrade and an etcd restore go to standalone and back by themselves (see `store`).
 
 Only the serving coordinator listens on the ports. Agents and kfctl try every address.
 """
@@ -19,6 +19,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import cluster_shutdown, coordinators
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit
@@ -31,6 +32,7 @@ from kubefort_coordinator.features.power import announcements
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
 from kubefort_coordinator.features.replication import leaderless_shutdown
 from kubefort_coordinator.features.replication.full_etcd import FullEtcd
+from kubefort_coordinator.features.replication.memory import Switch
 from kubefort_coordinator.features.replication.replica import Replica, move
 
 LOG = log.get("election")
@@ -174,7 +176,7 @@ class LeaderElection:
                 coordinator.events.flush()
                 with contextlib.suppress(Unavailable):
                     await replica.store.durable()
-            if coordinator.moves.is_set():
+            if coordinator.memory(Switch).moves.is_set():
                 await replica.store.hand_over(replica.config.address)
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
@@ -186,7 +188,10 @@ class LeaderElection:
             await server.start(self.listen)
             self.serving, self.server = coordinator, server
             notify("READY=1")
-            tasks += map(asyncio.create_task, (server.wait(), coordinator.moves.wait(), coordinator.resigns.wait()))
+            tasks += map(
+                asyncio.create_task,
+                (server.wait(), coordinator.memory(Switch).moves.wait(), coordinator.memory(Switch).resigns.wait()),
+            )
             tasks += map(
                 asyncio.create_task,
                 (

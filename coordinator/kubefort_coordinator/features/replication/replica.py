@@ -21,6 +21,7 @@ from kubefort.model import coordinators, host_files
 from kubefort.model.coordinators import Coordinators
 from kubefort.pki import identity
 from kubefort.system import files, paths
+
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.operations.stored_files import in_use
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY, Pki

@@ -9,11 +9,13 @@ import asyncio
 
 from kubefort.errors import KubefortError
 from kubefort.model.coordinators import MIN_CONTROL_PLANES, notice
+
 from kubefort_coordinator.core.checks import health_gates, host_health, replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Wait
 from kubefort_coordinator.core.state.records import HealthBaseline
 from kubefort_coordinator.features.health import hosts
+from kubefort_coordinator.features.replication.memory import Switch
 from kubefort_coordinator.features.replication.store_phases import StartCoordinators, begin_epoch, delete_old_state
 
 POLL_S, RETRY_S, DISK_RETRY_S = 0.25, 5.0, 60.0
@@ -30,13 +32,13 @@ class Controller:
     async def run(self) -> None:
         """Run until cancelled."""
         coordinator = self._coordinator
-        while coordinator.store_kind == "sqlite" and not coordinator.moves.is_set():
+        while coordinator.store_kind == "sqlite" and not coordinator.memory(Switch).moves.is_set():
             seen = coordinator.changed.count
             try:
                 wait = await self.step()
             except KubefortError as error:
                 wait = Wait(f"a problem to be fixed: {error.message}", RETRY_S)
-            coordinator.store_wait = wait.what if wait else ""
+            coordinator.memory(Switch).wait = wait.what if wait else ""
             await asyncio.sleep(max(POLL_S, wait.retry_after if wait else RETRY_S))
             if wait is None:
                 await coordinator.changed.wait(seen)
@@ -64,14 +66,14 @@ class Controller:
             return Wait("a pause between requests", POLL_S)
         await delete_old_state(coordinator)
         if self._may_continue() and coordinator.records.require_cluster().store_epoch == self._epoch:
-            coordinator.moves.set()
+            coordinator.memory(Switch).moves.set()
         return Wait("the coordinator to restart", POLL_S)
 
     async def _begin(self, planes: list[str]) -> Wait:
         """Have the hosts copy the bundles and start their coordinators, if they and etcd are healthy and have space."""
         coordinator = self._coordinator
-        why = next(filter(None, (host_health.healthy(coordinator, name) for name in planes)), "")
-        if why := why or await health_gates.etcd(coordinator, HealthBaseline()):
+        why = next(filter(None, (host_health.health_blocker(coordinator, name) for name in planes)), "")
+        if why := why or await health_gates.etcd_blocker(coordinator, HealthBaseline()):
             return Wait(why, 2.0)
         if not coordinator.records.require_cluster().store_epoch:
             own = coordinator.records.settings().address

@@ -6,8 +6,10 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import StoreSetting
 from kubefort.model.coordinators import MIN_CONTROL_PLANES
 from kubefort.model.operation import StoreArguments
+
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.features.replication.store_phases import (
@@ -62,6 +64,7 @@ def begin(arguments: StoreArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="store",
     arguments=StoreArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: (
         "Choose the store automatically" if arguments.to == "auto" else f"Move the coordinator state to {arguments.to}"
     ),

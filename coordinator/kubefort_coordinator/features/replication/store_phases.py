@@ -8,12 +8,14 @@ from typing import ClassVar
 import msgspec
 from kubefort.model.cluster import StoreKind
 from kubefort.system import files, paths
+
 from kubefort_coordinator.core.checks import health_gates, host_health, replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
 from kubefort_coordinator.core.state.records import HealthBaseline, OperatorRecord
 from kubefort_coordinator.features.replication.etcd_store import PREFIX
+from kubefort_coordinator.features.replication.memory import Switch
 
 ROOT = "root@control-planes"
 
@@ -32,8 +34,8 @@ class StartCoordinators(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
             begin_epoch(coordinator)
-        waits = [host_health.healthy(coordinator, host.name) for host in coordinator.hosts.control_planes()]
-        return wait_for_all(waits if any(waits) else [await health_gates.etcd(coordinator, HealthBaseline())])
+        waits = [host_health.health_blocker(coordinator, host.name) for host in coordinator.hosts.control_planes()]
+        return wait_for_all(waits if any(waits) else [await health_gates.etcd_blocker(coordinator, HealthBaseline())])
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,7 @@ class MigrateStore(Phase):
                 if not isinstance(ready := await StartCoordinators().run(coordinator), Done):
                     return ready
                 await delete_old_state(coordinator)
-            coordinator.moves.set()
+            coordinator.memory(Switch).moves.set()
             return Wait("the coordinator to restart")
         record = coordinator.records.require_cluster()
         epoch = record.store_epoch if self.to == "etcd" else 0
@@ -68,7 +70,7 @@ class MigrateStore(Phase):
 
 @dataclass(frozen=True)
 class ChooseStoreAutomatically(Phase):
-    """Record the setting. controllers/replicas.py follows it."""
+    """Record the setting. `replicas` follows it."""
 
     name: ClassVar[str] = "choose-store-automatically"
 
@@ -96,9 +98,9 @@ class MoveCoordinator(Phase):
         others = [each for each in coordinator.hosts.control_planes("node") if each.name != self.host]
         leads = all(each.address != coordinator.records.settings().address for each in others)
         if coordinator.store_kind == "etcd" and leads and others:
-            waits = [host_health.healthy(coordinator, each.name) for each in others]
+            waits = [host_health.health_blocker(coordinator, each.name) for each in others]
             if not all(waits):
-                coordinator.resigns.set()
+                coordinator.memory(Switch).resigns.set()
                 return Wait("another coordinator to lead")
             if len(others) == 1:  # otherwise the only copy of the state would stay on the host that is removed
                 return Wait(waits[0], 1.0)
@@ -117,7 +119,7 @@ class LeaveEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind == "etcd":
-            coordinator.moves.set()
+            coordinator.memory(Switch).moves.set()
             return Wait("the coordinator to restart")
         coordinator.publisher.update_cluster(store_epoch=0)
         return _reconnected(coordinator)
@@ -140,7 +142,7 @@ class DeleteOldState(Phase):
 
 @dataclass(frozen=True)
 class ReturnToEtcd(Phase):
-    """Undo LeaveEtcd. If a control-plane host is missing, leave that to controllers/replicas.py."""
+    """Undo LeaveEtcd. If a control-plane host is missing, leave that to `replicas`."""
 
     name: ClassVar[str] = "return-to-etcd"
     deadline: ClassVar[float] = StartCoordinators.deadline

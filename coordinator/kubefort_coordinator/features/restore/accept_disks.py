@@ -8,6 +8,7 @@ from typing import ClassVar
 from kubefort.errors import Refused
 from kubefort.model.disks import MissingData, require_acceptable
 from kubefort.model.operation import AcceptDataArguments
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait

@@ -1,6 +1,6 @@
 """The restore operation: bring a cluster back on one new host after the loss of all control-plane hosts.
 
-daemon.restore_cluster journals it in the state from a backup, after it has replaced the lost hosts with the new one.
+`prepare` journals it in the state from a backup, after it has replaced the lost hosts with the new one.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ from typing import ClassVar
 
 from kubefort.errors import Refused
 from kubefort.model.restore import RestoreClusterArguments
+
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.clients.kubernetes.node_labels import lost_role_taint
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.control_plane import StartControlPlane, WaitForApiServer
@@ -24,6 +26,7 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import charts
 from kubefort_coordinator.features.addons.phases import InstallAddon
+from kubefort_coordinator.features.backups.records import require_snapshot
 from kubefort_coordinator.features.health.phases import final_check
 from kubefort_coordinator.features.replication.store_phases import DeleteOldState
 from kubefort_coordinator.features.restore import etcd
@@ -114,12 +117,13 @@ def check(arguments: RestoreClusterArguments, coordinator: Coordinator) -> None:
     for addon in (each for each in cluster.addons if each.name in arguments.addons):
         charts.require_installable(coordinator, cluster, addon)
     if arguments.snapshot:
-        etcd.check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+        etcd.check_snapshot(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
 
 
 OPERATION_TYPE = OperationType(
     name="restore",
     arguments=RestoreClusterArguments,
+    needs=concurrency.RESTORE,
     title=lambda arguments: f"Restore the cluster on {arguments.host}",
     hosts=lambda arguments: (arguments.host,),
     phases=phases,

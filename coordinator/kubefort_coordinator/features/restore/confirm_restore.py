@@ -8,6 +8,7 @@ from typing import ClassVar
 from kubefort.model.access import ROLES
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import ConfirmRestoreArguments
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase

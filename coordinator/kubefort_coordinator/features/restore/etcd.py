@@ -15,12 +15,14 @@ from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RestoreArguments
 from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
+
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.key_versions import versions
 from kubefort_coordinator.core.desired.render import node_of
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
@@ -33,10 +35,10 @@ from kubefort_coordinator.core.phases.control_plane import (
 from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
-from kubefort_coordinator.core.state.records import SnapshotRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.phases import CopySnapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
 from kubefort_coordinator.features.backups.retention import BEFORE_RESTORE, next_name
 from kubefort_coordinator.features.backups.snapshot_contents import ca_digests
 from kubefort_coordinator.features.certificates.old_keys import DropOldCAs, ReencryptSecrets
@@ -84,9 +86,9 @@ class TryRestore(Phase):
         if away := [name for name in self.hosts if 0 < coordinator.sessions.disconnected_for(name) < RECONNECT_S]:
             return Wait(f"the agent on {format_names(away)} to reconnect", 1.0)  # the coordinator may have restarted
         _require_connected(coordinator, self.hosts)
-        if blocker := next(filter(None, map(coordinator.fencing.blocker, self.hosts)), ""):
+        if blocker := next(filter(None, map(coordinator.terms.blocker, self.hosts)), ""):
             return Wait(blocker)
-        source = coordinator.records.require_snapshot(self.snapshot).data if self.snapshot else None
+        source = require_snapshot(coordinator.records, self.snapshot).data if self.snapshot else None
         with coordinator.publisher.transaction():
             coordinator.publisher.update_host(self.host, restore_check=RestoreCheck(token, source))
             coordinator.publisher.advance_stage(self.host, "etcd")
@@ -251,10 +253,10 @@ class RestoreEtcd(Phase):
         """Return the source. Earlier restores have raised the revision far above that of an older snapshot."""
         if not self.snapshot:
             return EtcdRestore()
-        snapshot = coordinator.records.require_snapshot(self.snapshot)
+        snapshot = require_snapshot(coordinator.records, self.snapshot)
         known = (
             coordinator.records.require_cluster().revision,
-            *(each.revision for each in coordinator.records.snapshots()),
+            *(each.revision for each in SNAPSHOT_TABLE.all(coordinator.records)),
         )
         return EtcdRestore(snapshot.data, max(known) - snapshot.revision)
 
@@ -397,7 +399,7 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
         )
     coordinator.hosts.require_unpaused(*_control_planes(arguments, coordinator))
     if arguments.snapshot:  # only the host knows whether it has data of its own; see TryRestore
-        check_snapshot(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+        check_snapshot(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
 
 
 def check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
@@ -433,7 +435,7 @@ def warnings(arguments: RestoreArguments, coordinator: Coordinator) -> tuple[str
         names = ", ".join(host.name for host in offline)
         found.append(f"keep {names} powered off until the restore finishes, to prevent a split-brain cluster")
     if arguments.snapshot:
-        found += _changes_since(coordinator.records.require_snapshot(arguments.snapshot), coordinator)
+        found += _changes_since(require_snapshot(coordinator.records, arguments.snapshot), coordinator)
     elif (member := coordinator.records.require_host(arguments.host).etcd) is None:
         found.append(f"the etcd member on {arguments.host} was stopped earlier; changes made since then will be lost")
     elif arguments.host in etcd_repair.stopped_for_restore(coordinator) and member.token:
@@ -477,6 +479,7 @@ def ended(coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="etcd-restore",
     arguments=RestoreArguments,
+    needs=concurrency.RESTORE,
     title=lambda arguments: f"Restore etcd from {arguments.snapshot or f'the data on {arguments.host}'}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,

@@ -8,6 +8,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operation import ForceSyncArguments
+
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
@@ -28,7 +29,7 @@ class ForceSync(Phase):
         return f"Force {self.host} to match the coordinator state"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        coordinator.fencing.force_sync(self.host)
+        coordinator.terms.force_sync(self.host)
         wait = not_converged(coordinator, self.host)
         return Wait(wait) if wait else DONE
 
@@ -37,28 +38,17 @@ def check(arguments: ForceSyncArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the host is unknown, is not connected or has not diverged, or the restore is unconfirmed."""
     coordinator.records.require_host(arguments.host)
     coordinator.records.require_confirmed()
-    if not coordinator.fencing.diverged_fields(arguments.host):
+    if not coordinator.terms.diverged_fields(arguments.host):
         raise Refused(
             f"{arguments.host} is not connected, or already matches the coordinator state",
             "run `kfctl doctor` to list the hosts that have diverged",
         )
 
 
-def require_current_keys(coordinator: Coordinator) -> None:
-    """Raise Refused if a control-plane host may have keys that a restored coordinator has yet to learn."""
-    coordinator.records.require_confirmed()
-    for host in coordinator.records.control_plane_hosts():
-        if host.key_hashes and coordinator.fencing.diverged_fields(host.name):
-            raise Refused(
-                f"{host.name} has diverged from the restored coordinator state, and may have newer keys",
-                f"run `kfctl coordinator force-sync {host.name}` first",
-            )
-
-
 def warnings(arguments: ForceSyncArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Name what the host loses. Values are left out, because settings can hold secrets."""
-    host, held = arguments.host, coordinator.fencing.newer_spec(arguments.host)
-    fields, found = coordinator.fencing.diverged_fields(host), []
+    host, held = arguments.host, coordinator.terms.newer_spec(arguments.host)
+    fields, found = coordinator.terms.diverged_fields(host), []
     if held is not None and "cluster" in fields:
         published = coordinator.publisher.spec(host).cluster
         names = [

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives import serialization
 from kubefort.errors import InvalidInput
 from kubefort.model.keys import SECRETS, Key
 from kubefort.model.spec import NodeSpec
+
 from kubefort_coordinator.core.pki.keystore import split_encryption_config
 
 Files = Sequence[tuple[str, bytes]]

@@ -19,6 +19,8 @@ from kubefort.model.keys import SECRETS, SIGNING, STEPS, Key
 from kubefort.model.spec import STAGES, NodeSpec
 from kubefort.model.text import printable
 from kubefort.model.versions import parse
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import pod_index_of, run_modes
 from kubefort_coordinator.core.engine import journal
@@ -27,7 +29,6 @@ from kubefort_coordinator.core.phases.hosts import Preflight
 from kubefort_coordinator.core.state.records import HostRecord, Rotation
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.features.restore.held_keys import Files, complete_versions
-from msgspec.structs import replace
 
 ANSWER_S = 30.0
 _DISTRUST = "if one of these hosts was removed or is compromised, run `kfctl node revoke HOST`; then re-run the command"
@@ -59,7 +60,7 @@ class LearnKeys(Phase):
         files: list[tuple[str, bytes]] = []
         for name in held:
             try:
-                files += await coordinator.key_requests.ask(name, tuple(names), ANSWER_S)
+                files += await coordinator.questions.keys.ask(name, tuple(names), ANSWER_S)
             except TimeoutError:
                 return Wait(f"the agent on {name} to send its keys")
         try:
@@ -91,7 +92,7 @@ def _is_present(coordinator: Coordinator, host: HostRecord) -> bool:
 
 
 def _newer_specs(coordinator: Coordinator, hosts: list[HostRecord]) -> dict[str, NodeSpec]:
-    found = {host.name: coordinator.fencing.newer_spec(host.name) for host in hosts if _is_present(coordinator, host)}
+    found = {host.name: coordinator.terms.newer_spec(host.name) for host in hosts if _is_present(coordinator, host)}
     return {name: spec for name, spec in found.items() if spec is not None}
 
 
@@ -204,11 +205,11 @@ class KeepRunningNode(Preflight):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         (name,), records = self.hosts, coordinator.records
-        held = coordinator.fencing.newer_spec(name)
+        held = coordinator.terms.newer_spec(name)
         if held is None or records.require_host(name).stage != "enrolled":
             return await super().run(coordinator)
         if await coordinator.kubernetes().get("Node", name) is None:  # it was removed, and joins like a new host
-            coordinator.fencing.force_sync(name)
+            coordinator.terms.force_sync(name)
             return Wait(f"{name} to report its preflight checks")
         index = pod_index_of(records.require_cluster().cluster, held.node.pod_cidrs)
         other = next((each for each in records.hosts() if each.pod_index == index and each.name != name), None)
@@ -278,4 +279,4 @@ def _learn_cluster_version(coordinator: Coordinator, held: Mapping[str, NodeSpec
 
 
 def _is_synced(coordinator: Coordinator, host: HostRecord) -> bool:
-    return _is_present(coordinator, host) and coordinator.fencing.newer_spec(host.name) is None
+    return _is_present(coordinator, host) and coordinator.terms.newer_spec(host.name) is None

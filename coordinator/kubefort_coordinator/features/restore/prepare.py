@@ -23,6 +23,8 @@ from kubefort.model.restore import RestoreClusterArguments, RestorePlan, Restore
 from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
 from kubefort.model.versions import parse
 from kubefort.system import files
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.api import bundle_admission, claims
 from kubefort_coordinator.core.api.enrolment import check_families, check_unique
 from kubefort_coordinator.core.context import Coordinator
@@ -30,14 +32,14 @@ from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import free_pod_index, node_of, run_modes, running_version
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
-from kubefort_coordinator.core.state.records import HostRecord, LabelsAndTaints, Settings, SnapshotRecord
+from kubefort_coordinator.core.state.records import HostRecord, LabelsAndTaints, Settings
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.backups import backup, backup_file, snapshots, snapshots_s3
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
+from kubefort_coordinator.features.restore.cluster import OPERATION_TYPE
 from kubefort_coordinator.features.restore.confirm_restore import operators_with_access
-from msgspec.structs import replace
 
 PAUSE_S = 7 * 86400.0
 """How long workers stay paused if the bundle is not the one that they run."""
@@ -92,7 +94,7 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         addons = content.using_endpoint(coordinator) if cluster.endpoint != old.endpoint else []
         names = tuple(each.name for each in addons)
         arguments = RestoreClusterArguments(host.name, snapshot.name if snapshot else "", nodes, names)
-        state = Runner(coordinator, OPERATION_TYPES, interruption).begin(
+        state = Runner(coordinator, {OPERATION_TYPE.name: OPERATION_TYPE}).begin(
             "restore", arguments, requested_by="local/root"
         )
         steps, spec = tuple(phase.title for phase in state.phases), coordinator.publisher.spec(host.name)
@@ -101,8 +103,8 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
 
 def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None) -> SnapshotRecord | None:
     """Replace the records of snapshots, whose files are lost, with the one in the backup. None for an external etcd."""
-    for each in coordinator.records.snapshots():
-        coordinator.records.delete_snapshot(each.name)
+    for each in SNAPSHOT_TABLE.all(coordinator.records):
+        SNAPSHOT_TABLE.delete(coordinator.records, each.name)
     if coordinator.records.require_cluster().cluster.external_etcd:
         return None
     if described is None:
@@ -120,7 +122,7 @@ def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None
     member.unlink()
     size, sha256 = target.stat().st_size, files.sha256(target)
     record = replace(record, size=size, sha256=sha256, imported=True, uploaded=False, backup=False)
-    coordinator.records.put_snapshot(record)
+    SNAPSHOT_TABLE.put(coordinator.records, record)
     return record
 
 

@@ -12,10 +12,12 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SelfUpgradeArguments
 from kubefort.model.spec import SelfUpgradeSpec
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.clients.etcd.quorum import stop_blocker
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Outcome, Phase, wait_for_all
 from kubefort_coordinator.core.util.text import format_names
@@ -23,7 +25,7 @@ from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.replication.store import alone
 from kubefort_coordinator.features.replication.store_phases import LeaveEtcd
 from kubefort_coordinator.features.self_upgrade import packages
-from kubefort_coordinator.features.self_upgrade.result import version_of
+from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 
 
 def phases(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -64,9 +66,9 @@ def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     available = dict(packages.read(Path(directory), keys) for directory in arguments.directories)
     for name in arguments.hosts:
         machine = coordinator.records.require_host(name).facts.architecture
-        for version in filter(None, (arguments.version, version_of(coordinator, name))):
+        for version in filter(None, (arguments.version, coordinator.sessions.version_of(name))):
             if version not in available:
-                available[version] = coordinator.packages.of(version, keys)
+                available[version] = stored_packages(coordinator).of(version, keys)
             packages.for_host(available[version], version, name, machine)
 
 
@@ -80,6 +82,7 @@ def ended(coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="self-upgrade",
     arguments=SelfUpgradeArguments,
+    needs=concurrency.ROLLING,
     title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,
@@ -104,12 +107,12 @@ class AddPackages(Phase):
         return "Verify and store the packages"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        used = {version_of(coordinator, host.name) for host in coordinator.hosts.members()}
+        used = {coordinator.sessions.version_of(host.name) for host in coordinator.hosts.members()}
         if all(used):
-            await asyncio.to_thread(coordinator.packages.prune, {self.version, *used})
+            await asyncio.to_thread(stored_packages(coordinator).prune, {self.version, *used})
         for directory in self.directories:
             keys = coordinator.records.require_cluster().cluster.trusted_keys
-            await asyncio.to_thread(coordinator.packages.add, Path(directory), keys)
+            await asyncio.to_thread(stored_packages(coordinator).add, Path(directory), keys)
         return DONE
 
 
@@ -130,7 +133,7 @@ class InstallPackages(BatchPhase):
         return wait_for_all([self._upgrade_host(coordinator, name) for name in self.hosts])
 
     def _upgrade_host(self, coordinator: Coordinator, name: str) -> str:
-        host, wait = coordinator.records.require_host(name), host_health.healthy(coordinator, name)
+        host, wait = coordinator.records.require_host(name), host_health.health_blocker(coordinator, name)
         if host.self_upgrade_error:
             raise KubefortError(
                 f"{name} {host.self_upgrade_error}",
@@ -138,7 +141,7 @@ class InstallPackages(BatchPhase):
                 "then re-run the command",
             )
         if host.self_upgrade is None:
-            now, machine = version_of(coordinator, name), host.facts.architecture
+            now, machine = coordinator.sessions.version_of(name), host.facts.architecture
             if wait or now == self.version:
                 return wait
             coordinator.hosts.require_unpaused(name)
@@ -147,7 +150,7 @@ class InstallPackages(BatchPhase):
                 return f"etcd to tolerate stopping a member ({blocker})"
             keys = coordinator.records.require_cluster().cluster.trusted_keys
             new, former = (
-                packages.for_host(coordinator.packages.of(each, keys), each, name, machine)
+                packages.for_host(stored_packages(coordinator).of(each, keys), each, name, machine)
                 for each in (self.version, now)
             )
             self_upgrade = SelfUpgradeSpec(

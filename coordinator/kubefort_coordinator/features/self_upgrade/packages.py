@@ -13,6 +13,8 @@ from kubefort.model.release import HINT, MAX_SUMS_BYTES, SIGN_HINT, SUMS, listed
 from kubefort.model.spec import Artifact
 from kubefort.system import files
 from kubefort.system.signatures import SignedFile
+
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 
 INDEX = "index.json"
@@ -92,6 +94,10 @@ class Packages:
         for version in self.versions().difference(versions):
             files.remove(self._directory / version / INDEX)
             shutil.rmtree(self._directory / version)
+
+
+def stored_packages(coordinator: Coordinator) -> Packages:
+    return Packages(coordinator.directory / "packages")
 
 
 def missing(version: str) -> Refused:

@@ -4,14 +4,9 @@ from __future__ import annotations
 
 from kubefort.model.reasons import SELF_UPGRADE_ROLLED_BACK
 from kubefort.model.status import NodeStatus
+
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.context import Coordinator
-
-
-def version_of(coordinator: Coordinator, name: str) -> str:
-    """Return the version that a host's agent last reported, or "" if it has not reported."""
-    status = coordinator.sessions.session(name).status
-    return status.version if status else ""
 
 
 def evaluate(coordinator: Coordinator, name: str, status: NodeStatus) -> None:

@@ -19,6 +19,7 @@ from kubefort.model.service_addresses import (
     parse_address,
     usable_addresses,
 )
+
 from kubefort_coordinator.features.service_addresses.client import Service
 from kubefort_coordinator.features.service_addresses.progress import problem
 

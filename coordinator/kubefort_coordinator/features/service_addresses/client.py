@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from kubefort.model.document import Object
 from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, POOL_ANNOTATION, SHARING_ANNOTATION, parse_address
 from kubefort.model.versions import NO_BALANCERS
+
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient, readiness
-from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, object_path
+from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, SERVICE_NAME, object_path
 from kubefort_coordinator.core.clients.kubernetes.watch import key_of
 
 MANAGER = "kubefort-load-balancer"
 """The field manager of the statuses that Kubefort writes, and the source of its Events."""
-SERVICE_NAME = "kubernetes.io/service-name"
 SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.io/v1beta1/endpointslices")
 """Kubernetes 1.20 has only the second."""
 

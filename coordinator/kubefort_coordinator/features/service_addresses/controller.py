@@ -17,7 +17,9 @@ from kubefort.model.document import Object
 from kubefort.model.health import Problem
 from kubefort.system import log
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.paths import SERVICE_NAME
 from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.service_addresses import client as api
@@ -58,10 +60,10 @@ async def run(coordinator: Coordinator) -> None:
             continue
         try:
             await _Controller(coordinator).run(session)
-            coordinator.services = ServiceProgress()
+            coordinator.forget(ServiceProgress)
         except Exception as error:  # noqa: BLE001 - no Service may stop the coordinator
             LOG.error("the controller of Service addresses failed", trace=traceback.format_exc())
-            coordinator.services.error = describe_bug(error)
+            coordinator.memory(ServiceProgress).error = describe_bug(error)
             await asyncio.sleep(RETRY_S)
 
 
@@ -116,7 +118,7 @@ class _Controller:
     def _pass(self) -> bool:
         """Decide, and hand the writes to `_write`. Return whether the passing of time can change the result."""
         coordinator, services, nodes = self._coordinator, self._services.items, self._nodes.items
-        progress = coordinator.services
+        progress = coordinator.memory(ServiceProgress)
         errors = (each.error for each in (self._services, self._nodes, self._slices) if each is not None)
         progress.error = next(filter(None, errors), self._refused)
         if services is None or nodes is None:
@@ -156,7 +158,7 @@ class _Controller:
             task.cancel()
         if local:
             names = sorted({key.partition("/")[2] for key in local})
-            labels = api.SERVICE_NAME + (f" in ({','.join(names)})" if len(names) <= MAX_SELECTED else "")
+            labels = SERVICE_NAME + (f" in ({','.join(names)})" if len(names) <= MAX_SELECTED else "")
 
             def summarize(found: Object) -> Endpoints | None:
                 summary = api.endpoints_of(found)

@@ -18,6 +18,8 @@ from kubefort.model.service_addresses import (
     in_pool,
     pool_of,
 )
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.desired.service_addresses import by_node, in_term
@@ -26,8 +28,7 @@ from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service
 from kubefort_coordinator.features.service_addresses.placement import Demand, Member, place, spread
-from kubefort_coordinator.features.service_addresses.progress import Lapse
-from msgspec.structs import replace
+from kubefort_coordinator.features.service_addresses.progress import Lapse, ServiceProgress
 
 _ZONE = "topology.kubernetes.io/zone"
 
@@ -93,7 +94,7 @@ def decide(
         )
         candidates = placed.get(address, entry.candidates)
         if changed := candidates != entry.candidates or address not in old:
-            coordinator.services.changed[address] = coordinator.monotonic()
+            coordinator.memory(ServiceProgress).changed[address] = coordinator.monotonic()
         if entry.bgp:
             dropped = (node for node in (*entry.candidates, *entry.draining) if node in trusted)
             last = (*entry.candidates, *entry.draining) if changed else entry.peers
@@ -117,7 +118,7 @@ def decide(
     complete, stored = len(demands) == len(owners), coordinator.records.services()
     term = record.term if complete or stored is None else stored.term
     _store(coordinator, ServicesRecord(tuple(sorted(new, key=_order)), term), hosts)
-    progress = coordinator.services
+    progress = coordinator.memory(ServiceProgress)
     progress.pool, progress.problems = pool, tuple(allocation.problems)
     progress.changed = {address: time for address, time in progress.changed.items() if address in owners}
     if complete:
@@ -137,11 +138,11 @@ def _peers(coordinator: Coordinator, hosts: Iterable[HostRecord]) -> dict[str, t
     """Return host name → the addresses of its BGP peers. Matching 5,000 hosts is too slow to repeat in each pass."""
     settings, known = coordinator.records.require_cluster().cluster.bgp, {}
     for host in hosts:
-        entry = coordinator.services.peers.get(host.name)
+        entry = coordinator.memory(ServiceProgress).peers.get(host.name)
         if entry is None or entry[0] is not settings or entry[1] != host.labels:
             entry = settings, host.labels, tuple(peer.address for peer in peers_of(settings, host))
         known[host.name] = entry
-    coordinator.services.peers = known
+    coordinator.memory(ServiceProgress).peers = known
     return {name: addresses for name, (_, _, addresses) in known.items()}
 
 
@@ -189,14 +190,14 @@ def _track_lapses(
     none_ready = not any(each.ready for each in nodes.values())
     lapses: dict[str, Lapse] = {}
     for host in hosts:
-        node, lapse = nodes.get(host.name), coordinator.services.lapses.get(host.name)
+        node, lapse = nodes.get(host.name), coordinator.memory(ServiceProgress).lapses.get(host.name)
         if node is None or host.cordon is not None or (lapse is None and (node.ready or host.address not in in_use)):
             continue
         if lapse is None or lapse.ready != node.ready or none_ready:
             lapse = Lapse(node.ready, until)
         if not lapse.ready or now < lapse.until:
             lapses[host.name] = lapse
-    coordinator.services.lapses = lapses
+    coordinator.memory(ServiceProgress).lapses = lapses
 
 
 def _members(
@@ -208,10 +209,10 @@ def _members(
 ) -> Iterator[Member]:
     now, silent = coordinator.clock(), {node for each in reports.by_node.values() for node in each.silent_peers}
     for host in hosts.values():
-        node, lapse = nodes.get(host.name, NodeState()), coordinator.services.lapses.get(host.name)
+        node, lapse = nodes.get(host.name, NodeState()), coordinator.memory(ServiceProgress).lapses.get(host.name)
         if host.role == CONTROL_PLANE or not node.excluded:
             connected = coordinator.sessions.session(host.name).connections > 0
-            reachable = connected and host.paused_until <= now and not coordinator.fencing.diverged_fields(host.name)
+            reachable = connected and host.paused_until <= now and not coordinator.terms.diverged_fields(host.name)
             # A node that its peers no longer hear is down, and not just late with its status.
             excused = lapse is not None and coordinator.monotonic() < lapse.until and host.address not in silent
             ready, steady, leaving = node.ready or excused, reachable and lapse is None, host.cordon is not None

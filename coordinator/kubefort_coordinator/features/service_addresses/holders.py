@@ -9,12 +9,13 @@ from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import ServiceAddressOverview
 from kubefort.model.service_addresses import ServiceAddress, in_pool, pool_of
 from kubefort.model.status import ServiceAddressStatus
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.state.records import HostRecord
-from kubefort_coordinator.features.service_addresses.progress import problem
-from msgspec.structs import replace
+from kubefort_coordinator.features.service_addresses.progress import ServiceProgress, problem
 
 SETTLE_S = 10.0
 """Seconds in which the hosts have applied a change of candidates and reported the result."""
@@ -101,7 +102,7 @@ class Reports:
 
 def is_settling(coordinator: Coordinator, address: str) -> bool:
     """Return whether an address's candidates changed so recently that the reports may be outdated."""
-    changed = coordinator.services.changed.get(address)
+    changed = coordinator.memory(ServiceProgress).changed.get(address)
     return changed is not None and coordinator.monotonic() - changed < SETTLE_S
 
 
@@ -172,7 +173,7 @@ def _not_announced(entry: ServiceAddress, nodes: list[Report]) -> tuple[Reason, 
 
 def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
     """Return the lines for `kfctl doctor`, errors first."""
-    progress, found = coordinator.services, list[Problem]()
+    progress, found = coordinator.memory(ServiceProgress), list[Problem]()
     if progress.error:
         message, command = (
             "changes to Services of type LoadBalancer are not applied",
@@ -209,7 +210,7 @@ def _unmoved(coordinator: Coordinator, host: HostRecord) -> str:
             return f"{host.name} to withdraw {address}"
     if not own:
         return ""
-    if host.name not in coordinator.services.leaving:
+    if host.name not in coordinator.memory(ServiceProgress).leaving:
         return f"other nodes to be chosen for the Service addresses of {host.name}"
     reports = Reports(coordinator)
     for entry in own:

@@ -14,14 +14,16 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.service_addresses import POOL_ANNOTATION, parse_range, pool_of
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.address_changes import host_addresses
 from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
-from msgspec.structs import replace
+from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
 
 @dataclass(frozen=True)
@@ -38,7 +40,10 @@ class UpdateServices(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
             return Done("the Services are updated when you run `kfctl coordinator confirm`")
-        pool, progress = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.services
+        pool, progress = (
+            coordinator.records.require_cluster().cluster.service_load_balancer,
+            coordinator.memory(ServiceProgress),
+        )
         done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
         return (
             DONE if done else Wait(f"the Services to be updated{f' ({progress.error})' if progress.error else ''}", 0.3)
@@ -84,7 +89,7 @@ def warnings(arguments: ServicePoolArguments, coordinator: Coordinator) -> tuple
 
 def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Iterator[str]:
     ranges = arguments.pool.ranges("bgp") if arguments.pool else ()
-    facts = {host.address: host_addresses.reported(coordinator, host.name) for host in coordinator.records.hosts()}
+    facts = {host.address: coordinator.sessions.facts_of(host.name) for host in coordinator.records.hosts()}
     networks = {network_of(address, each.networks) for address, each in facts.items() if each and ranges} - {""}
     for text in ranges:
         if network := network_of(str(parse_range(text).first), networks):
@@ -94,6 +99,7 @@ def _on_link(arguments: ServicePoolArguments, coordinator: Coordinator) -> Itera
 OPERATION_TYPE = OperationType(
     name="service-pool",
     arguments=ServicePoolArguments,
+    needs=concurrency.LABEL,
     title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
     hosts=lambda arguments: (),
     phases=phases,

@@ -19,12 +19,13 @@ from kubefort.model.operation import OperationState
 from kubefort.model.status import ShutdownStatus
 from kubefort.model.text import printable_lines
 from kubefort.system import log
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.util.text import first_lines, format_names
 from kubefort_coordinator.features.backups import retention, snapshots
-from msgspec.structs import replace
 
 LOG = log.get("shutdown")
 

@@ -8,9 +8,11 @@ from typing import ClassVar
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import VipMoveArguments
+
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 
@@ -74,6 +76,7 @@ def require_virtual_ip(coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="vip-move",
     arguments=VipMoveArguments,
+    needs=concurrency.VIP,
     title=lambda arguments: f"Move the virtual IP to {arguments.host or 'the next host'}",
     hosts=lambda arguments: (),
     phases=phases,

@@ -10,17 +10,18 @@ from kubefort.errors import Refused
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import in_term, key_id
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, wait_for_all
-from kubefort_coordinator.features.restore.force_sync import require_current_keys
 from kubefort_coordinator.features.service_addresses.holders import reported
 from kubefort_coordinator.features.service_addresses.keys import participants
 from kubefort_coordinator.features.virtual_ip.move import require_virtual_ip
-from msgspec.structs import replace
 
 
 @dataclass(frozen=True)
@@ -190,7 +191,7 @@ def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, .
 
 def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the cluster has neither a virtual IP nor Service addresses, or may have newer keys."""
-    require_current_keys(coordinator)
+    coordinator.terms.require_current_keys()
     if coordinator.records.require_bootstrapped_cluster().cluster.service_load_balancer is None:
         require_virtual_ip(coordinator)
         if coordinator.records.require_cluster().announces_vip:
@@ -203,6 +204,7 @@ def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
 OPERATION_TYPE = OperationType(
     name="vip-rotate-key",
     arguments=VipRotateKeyArguments,
+    needs=concurrency.VIP,
     title=lambda arguments: "Rotate the VRRP authentication key",
     hosts=lambda arguments: (),
     phases=phases,

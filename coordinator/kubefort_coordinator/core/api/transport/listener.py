@@ -14,6 +14,7 @@ import socket
 from collections.abc import Callable
 
 from kubefort.system import log
+
 from kubefort_coordinator.core.api.transport.connection import Account, Connection
 from kubefort_coordinator.core.api.transport.limits import BURST_S, Limits, Quota
 from kubefort_coordinator.core.util.sampled_log import SampledLog

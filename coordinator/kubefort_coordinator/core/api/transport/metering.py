@@ -18,6 +18,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.pki import identity
+
 from kubefort_coordinator.core.api.authorization import Caller, check_key, identify, status_of
 from kubefort_coordinator.core.api.transport.connection import Connection
 from kubefort_coordinator.core.api.transport.limits import (

@@ -1,1 +1,1 @@
-"""etcd clients, leader election, quorum checks and snapshots."""
+"""The etcd client, and the quorum checks."""

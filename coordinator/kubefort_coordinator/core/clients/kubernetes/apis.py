@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from kubefort.errors import Unavailable
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
 _APPLIED = "kubectl.kubernetes.io/last-applied-configuration"

@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode
 from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.document import Object
 from kubefort.model.text import abridged, one_line, printable
+
 from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, Kind, group_path, object_path
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse, with_printable_status
@@ -30,6 +31,11 @@ _METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,appl
 _TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
 _PAGE = 500
 _BUSY = {429, 500, 502, 503, 504}
+PLUGIN_NOT_READY = "NetworkPluginNotReady"
+"""The reason that the container runtime gives (CRI), which kubelet copies into the message of the Ready condition."""
+MANY = 50
+"""Of more Nodes or pods than this, only a table is read, and then SAMPLES of the objects that are not ready."""
+SAMPLES = 8
 
 
 class ApiError(KubefortError):
@@ -358,6 +364,13 @@ class KubernetesClient:
         for resource in resources:
             if "/" not in resource["name"]:
                 self._kinds[(api_version, resource["kind"])] = Kind(resource["name"], bool(resource["namespaced"]))
+
+
+def lacks_plugin(node: Object | None) -> bool:
+    """Return whether a Node is not Ready because its container runtime has no network configuration."""
+    conditions = (node or {}).get("status", {}).get("conditions") or ()
+    ready: Object = next((each for each in conditions if each.get("type") == "Ready"), {})
+    return ready.get("status") == "False" and PLUGIN_NOT_READY in ready.get("message", "")
 
 
 def readiness(node: Object) -> tuple[bool, str]:

@@ -11,6 +11,7 @@ from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
 from kubefort.model.text import quoted
 from kubefort.model.versions import Version
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
 LAST_PHASE = 27

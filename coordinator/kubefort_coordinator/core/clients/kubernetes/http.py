@@ -22,6 +22,7 @@ from typing import Any
 from kubefort.errors import TimedOut, Unavailable, describe
 from kubefort.system import syscalls, tls
 from kubefort.system.retry import within
+
 from kubefort_coordinator.core.util import background
 
 # httpx imports its own command line tool if click and rich are installed. That would cost 5 MB of memory.

@@ -6,6 +6,7 @@ import copy
 from collections.abc import Iterable
 
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import PLACEMENT, is_default_corefile
 

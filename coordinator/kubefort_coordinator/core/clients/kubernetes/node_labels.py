@@ -8,6 +8,7 @@ from kubefort.model.operation import NodeChange
 from kubefort.model.spec import Node
 from kubefort.model.status import CONTAINERD_SOCKET, NodeStatus
 from kubefort.model.versions import NO_BALANCERS, ROLE_KEYS, parse, rules
+
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 
 CRI_SOCKET = "kubeadm.alpha.kubernetes.io/cri-socket"

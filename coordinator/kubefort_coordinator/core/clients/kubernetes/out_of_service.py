@@ -9,6 +9,7 @@ import contextlib
 from urllib.parse import quote
 
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 

@@ -40,6 +40,8 @@ KNOWN: dict[tuple[str, str], Kind] = {
     ("policy/v1", "PodDisruptionBudget"): Kind("poddisruptionbudgets", True),
     ("scheduling.k8s.io/v1", "PriorityClass"): Kind("priorityclasses", False),
 }
+SERVICE_NAME = "kubernetes.io/service-name"
+"""The label that says to which Service an EndpointSlice belongs."""
 
 
 def group_path(api_version: str) -> str:

@@ -12,6 +12,7 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
+
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
 KINDS = ("Deployment", "StatefulSet", "DaemonSet")

@@ -1,1 +1,1 @@
-"""Upgrade and roll back Kubernetes, single components and Kubefort itself."""
+"""Upgrade and roll back Kubernetes."""

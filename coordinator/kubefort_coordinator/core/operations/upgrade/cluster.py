@@ -13,12 +13,14 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
-from kubefort_coordinator.core import rollout
+
+from kubefort_coordinator.core import feature, hooks, rollout
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import run_modes, version_of
+from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.bootstrap import NEEDED
@@ -29,7 +31,6 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
     CommitVersion,
     CompleteUpgrade,
     DistributeArtifacts,
-    SnapshotEtcd,
     before_etcd,
     leave_upgrade,
     left_in_upgrade,
@@ -43,8 +44,6 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records import OperationRecord, UpgradeRecord
 from kubefort_coordinator.core.util.text import first_lines, format_names
-from kubefort_coordinator.features.backups.phases import replication_phases
-from kubefort_coordinator.features.backups.snapshots import restore_tool
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -64,8 +63,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
             PreflightMembers(version=version, ignored=ignored),
             DistributeArtifacts(version=version),
             TryArtifacts(version=version, ignored=ignored),
-            SnapshotEtcd(),
-            *replication_phases(coordinator),
+            *feature.phases(coordinator, hooks.BeforeUpgrade()),
             *before_etcd(*_etcd(arguments, coordinator, make_plan(arguments, coordinator).old)),
             ApplyUpgradeRBAC(version=version),
         ),
@@ -139,7 +137,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator, settings: Clust
         is_rollback = record.upgrade is not None and record.upgrade.old == arguments.version
         hint = "run `kfctl upgrade rollback` instead" if is_rollback else "run `kfctl upgrade plan` to list upgrades"
         raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
-    restore_tool(coordinator)
+    feature.check(coordinator, arguments)
     check_bundle(arguments, coordinator, settings=settings)
 
 
@@ -244,7 +242,7 @@ def withdraw(coordinator: Coordinator) -> None:
         coordinator.publisher.update_host(host.name, version=version, node_upgrade=None)
 
 
-def preempts(arguments: UpgradeArguments, running: OperationRecord) -> bool:
+def preempts(arguments: UpgradeArguments, running: OperationRecord, coordinator: Coordinator) -> bool:
     """Return whether this is a rollback and `running` is an upgrade."""
     return arguments.rollback and running.state.kind == OPERATION_TYPE.name and not running.arguments.get("rollback")
 
@@ -258,9 +256,10 @@ def ended(coordinator: Coordinator) -> None:
                 leave_upgrade(coordinator, name)
 
 
-OPERATION_TYPE: OperationType = OperationType(
+OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
     name="upgrade",
     arguments=UpgradeArguments,
+    needs=concurrency.UPGRADE,
     title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
     hosts=lambda arguments: arguments.hosts,
     phases=phases,

@@ -1,4 +1,4 @@
-"""The cluster-wide phases of an upgrade: checks, artifacts, the etcd snapshot, RBAC and completion."""
+"""The cluster-wide phases of an upgrade: checks, artifacts, RBAC and completion."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.versions import parse, rules
+
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
@@ -22,8 +23,6 @@ from kubefort_coordinator.core.operations.upgrade.compatibility import check_com
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
 from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
-from kubefort_coordinator.features.backups import snapshots
-from kubefort_coordinator.features.backups.retention import BEFORE_UPGRADE
 
 SNAPSHOT_COUNT = 10_000
 AT_ONCE = 32
@@ -101,25 +100,6 @@ class DistributeArtifacts(Phase):
         if host.node_upgrade is not None or version_of(coordinator.records.require_cluster(), host) == self.version:
             return {}
         return {"node_upgrade": NodeUpgradeState(self.version)}
-
-
-@dataclass(frozen=True)
-class SnapshotEtcd(Phase):
-    """Save a snapshot of etcd before the upgrade, for disaster recovery."""
-
-    name: ClassVar[str] = "snapshot-etcd"
-    exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Save and verify an etcd snapshot"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        plan = plan_of(coordinator)
-        if all(record.name != plan.snapshot for record in snapshots.usable(coordinator)):
-            record = await snapshots.create(coordinator, series=BEFORE_UPGRADE)
-            coordinator.publisher.update_cluster(upgrade=msgspec.structs.replace(plan, snapshot=record.name))
-        return DONE
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from kubefort.errors import KubefortError
 from kubefort.model.versions import Version, parse
+
 from kubefort_coordinator.core.checks import host_health, preflight
 from kubefort_coordinator.core.clients.kubernetes import apis, metrics
 from kubefort_coordinator.core.context import Coordinator
@@ -60,7 +61,7 @@ async def unhealthy(coordinator: Coordinator, current: Version, target: Version)
     connected = [
         host.name for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections
     ]
-    waits = [host_health.settled(coordinator, name) for name in connected]
+    waits = [host_health.settled_blocker(coordinator, name) for name in connected]
     return first_lines([f"the upgrade will not start while waiting for {wait}" for wait in waits if wait])
 
 

@@ -11,6 +11,7 @@ import asyncio
 from kubefort.errors import KubefortError
 from kubefort.model.versions import parse
 from kubefort.system import log
+
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.drain import LAST_PHASE, is_stuck_terminating
 from kubefort_coordinator.core.context import Coordinator

@@ -11,6 +11,7 @@ from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.planner import Planner, Steps

@@ -13,6 +13,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings
 from kubefort.model.removed_flags import in_version
 from kubefort.model.versions import parse
+
 from kubefort_coordinator.core.checks import host_health, preflight, unchecked
 from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.context import Coordinator
@@ -22,10 +23,10 @@ from kubefort_coordinator.core.engine.phase import Outcome, Pause, Wait, Withdra
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
 from kubefort_coordinator.core.phases import drain
 from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.health.connectivity.gate import return_to_service
 
 RETURN_TIMEOUT_S = 120.0
 """How long a worker that missed the first checks may be disconnected before its step pauses the upgrade."""
@@ -91,7 +92,7 @@ class UpgradeNodes(ChangeHosts):
             require_usable(coordinator, self.version, names)
         except Withdrawn as error:  # other hosts are already upgraded
             return Pause(error.message, error.hint)
-        if isinstance(wait := wait_for_all([host_health.healthy(coordinator, name) for name in names]), Wait):
+        if isinstance(wait := wait_for_all([host_health.health_blocker(coordinator, name) for name in names]), Wait):
             return wait
         found = await preflight.of_members(coordinator, self.version, self.ignored, hosts, final=True)
         if any(check.severity == "error" for _, check in found):
@@ -113,11 +114,11 @@ class UpgradeNodes(ChangeHosts):
         coordinator.hosts.require_unpaused(host.name)
         return ""
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
         if coordinator.hosts.has_version(name, self.version):
             return ""
         running = coordinator.publisher.spec(name).running.cluster.kubernetes_version
-        return await host_health.node(coordinator, name, running)
+        return await host_health.node_blocker(coordinator, name, running)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         if not coordinator.hosts.has_version(name, self.version):

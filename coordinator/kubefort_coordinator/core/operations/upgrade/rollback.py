@@ -18,6 +18,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, UpgradeArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import minor_of
+
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.core.checks import etcd_members, host_health
@@ -34,12 +35,12 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
 )
 from kubefort_coordinator.core.operations.upgrade.node_phases import has_switched, label_node
 from kubefort_coordinator.core.phases.change import ChangeHosts
+from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.drain import drain_host
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.util.text import format_names
-from kubefort_coordinator.features.health.connectivity.gate import return_to_service
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -196,8 +197,8 @@ class RollBackNodes(ChangeHosts):
         coordinator.hosts.require_unpaused(host.name)
         return ""
 
-    async def health(self, coordinator: Coordinator, name: str) -> str:
-        return await host_health.node(coordinator, name, self.version)
+    async def health_blocker(self, coordinator: Coordinator, name: str) -> str:
+        return await host_health.node_blocker(coordinator, name, self.version)
 
     async def finish(self, coordinator: Coordinator, name: str) -> str:
         await label_node(coordinator, name, self.version)

@@ -13,6 +13,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, SmokeTestSpec
+
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides

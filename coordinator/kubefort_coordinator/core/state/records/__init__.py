@@ -2,7 +2,6 @@
 
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import (
-    SNAPSHOT_SUFFIX,
     Attempt,
     ClusterRecord,
     Cordon,
@@ -19,13 +18,11 @@ from kubefort_coordinator.core.state.records.documents import (
     ServiceKeys,
     ServicesRecord,
     Settings,
-    SnapshotRecord,
     TokenRecord,
     UpgradeRecord,
 )
 
 __all__ = [
-    "SNAPSHOT_SUFFIX",
     "Attempt",
     "CSRRecord",
     "ClusterRecord",
@@ -43,7 +40,6 @@ __all__ = [
     "ServiceKeys",
     "ServicesRecord",
     "Settings",
-    "SnapshotRecord",
     "TokenRecord",
     "UpgradeRecord",
 ]

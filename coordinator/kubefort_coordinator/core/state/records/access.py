@@ -11,6 +11,7 @@ from kubefort.model.document import Document, decode, encode
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Event, Facts
+
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
     CSRRecord,
@@ -21,16 +22,16 @@ from kubefort_coordinator.core.state.records.documents import (
     RoutesRecord,
     ServicesRecord,
     Settings,
-    SnapshotRecord,
     TokenRecord,
 )
 from kubefort_coordinator.core.state.records.host_index import HostIndex, identifiers
 from kubefort_coordinator.core.state.records.operations import Operations
 from kubefort_coordinator.core.state.records.specs import Specs
 from kubefort_coordinator.core.state.store import Store
-from kubefort_coordinator.features.addons.records import AddonRecord
 
 D = TypeVar("D", bound=Document)
+FEATURE = "feature"
+"""The kind under which the store has the records of all features. See Table."""
 
 
 class Records:
@@ -77,11 +78,12 @@ class Records:
         finally:
             self._depth -= 1
 
-    def _get(self, kind: str, name: str, type_: type[D]) -> D | None:
+    def get(self, kind: str, name: str, type_: type[D]) -> D | None:
+        """Return any record. Like `put` and `delete`, this is for the methods below and for a Table."""
         body = self.store.get(kind, name)
         return None if body is None else decode(body, type_, f"record {kind}/{name}")
 
-    def _put(self, kind: str, name: str, document: Document) -> None:
+    def put(self, kind: str, name: str, document: Document) -> None:
         body = encode(document)
         if self.store.get(kind, name) != body:
             if b"null" in body:  # how NaN and infinity are encoded: never store a record that cannot be read
@@ -99,20 +101,20 @@ class Records:
     def _all(self, kind: str, type_: type[D]) -> list[D]:
         return [decode(body, type_, f"record {kind}/{name}") for name, body in self.store.items(kind)]
 
-    def _delete(self, kind: str, name: str) -> bool:
+    def delete(self, kind: str, name: str) -> bool:
         found = self.store.delete(kind, name)
         self._changed(kind, name)
         return found
 
     def settings(self) -> Settings:
         """Return the coordinator's settings. Raises KubefortError before `setup` has run."""
-        settings = self._get("settings", "settings", Settings)
+        settings = self.get("settings", "settings", Settings)
         if settings is None:
             raise KubefortError("the coordinator is not set up", "run `kfctl init` on this host")
         return settings
 
     def put_settings(self, settings: Settings) -> None:
-        self._put("settings", "settings", settings)
+        self.put("settings", "settings", settings)
 
     def fleet_ca(self) -> FleetCARecord:
         """Return the state of the fleet CA. The result is cached, because every session reads it constantly."""
@@ -122,7 +124,7 @@ class Records:
         return self._fleet_ca[1]
 
     def put_fleet_ca(self, record: FleetCARecord) -> None:
-        self._put("fleet-ca", "fleet-ca", record)
+        self.put("fleet-ca", "fleet-ca", record)
 
     def cluster(self) -> ClusterRecord | None:
         """Return the cluster record, or None before `kfctl init` has run. Cached."""
@@ -170,18 +172,16 @@ class Records:
             )
 
     def put_cluster(self, record: ClusterRecord) -> None:
-        self._put("cluster", "cluster", record)
+        self.put("cluster", "cluster", record)
 
     def delete_cluster(self) -> None:
-        """Delete the cluster record, and those of its CSRs, snapshots and add-ons."""
+        """Delete the cluster record, and those of its CSRs and of all features."""
         with self.transaction():
-            for snapshot in self.snapshots():
-                self.delete_snapshot(snapshot.name)
-            for addon in self.addons():
-                self.delete_addon(addon.key)
+            for name, _ in list(self.store.items(FEATURE)):
+                self.delete(FEATURE, name)
             self.delete_csrs("")
             self.delete_services()
-            self._delete("cluster", "cluster")
+            self.delete("cluster", "cluster")
 
     def services(self) -> ServicesRecord | None:
         """Return the Service addresses, or None if there is no pool and nothing is left to clean up. Cached."""
@@ -194,22 +194,10 @@ class Records:
         return (self.services() or ServicesRecord()).addresses
 
     def put_services(self, record: ServicesRecord) -> None:
-        self._put("services", "services", record)
+        self.put("services", "services", record)
 
     def delete_services(self) -> None:
-        self._delete("services", "services")
-
-    def addons(self) -> list[AddonRecord]:
-        return self._all("addon", AddonRecord)
-
-    def addon(self, key: str) -> AddonRecord | None:
-        return self._get("addon", key, AddonRecord)
-
-    def put_addon(self, record: AddonRecord) -> None:
-        self._put("addon", record.key, record)
-
-    def delete_addon(self, key: str) -> None:
-        self._delete("addon", key)
+        self.delete("services", "services")
 
     @property
     def _hosts(self) -> HostIndex:
@@ -241,13 +229,13 @@ class Records:
         return record
 
     def put_host(self, record: HostRecord) -> None:
-        self._put("host", record.name, record)
+        self.put("host", record.name, record)
 
     def delete_host(self, name: str) -> None:
         with self.transaction():
             self._cached_writes += 1
             self._hosts.delete(name)
-            self._delete("host", name)
+            self.delete("host", name)
             self._specs.delete(name)
             self._changed("spec", name)
             self.delete_csrs(name)
@@ -270,34 +258,34 @@ class Records:
             self._changed("spec", spec.node.name)
 
     def routes(self) -> RoutesRecord:
-        return self._get("routes", "routes", RoutesRecord) or RoutesRecord()
+        return self.get("routes", "routes", RoutesRecord) or RoutesRecord()
 
     def put_routes(self, record: RoutesRecord) -> None:
-        self._put("routes", "routes", record)
+        self.put("routes", "routes", record)
 
     def operator(self, name: str) -> OperatorRecord | None:
-        return self._get("operator", name, OperatorRecord)
+        return self.get("operator", name, OperatorRecord)
 
     def operators(self) -> list[OperatorRecord]:
         return self._all("operator", OperatorRecord)
 
     def delete_operator(self, name: str) -> bool:
-        return self._delete("operator", name)
+        return self.delete("operator", name)
 
     def put_operator(self, record: OperatorRecord) -> None:
-        self._put("operator", record.name, record)
+        self.put("operator", record.name, record)
 
     def tokens(self) -> list[TokenRecord]:
         return self._all("token", TokenRecord)
 
     def token(self, id: str) -> TokenRecord | None:
-        return self._get("token", id, TokenRecord)
+        return self.get("token", id, TokenRecord)
 
     def put_token(self, record: TokenRecord) -> None:
-        self._put("token", record.id, record)
+        self.put("token", record.id, record)
 
     def delete_token(self, id: str) -> bool:
-        return self._delete("token", id)
+        return self.delete("token", id)
 
     def operations(self) -> list[OperationRecord]:
         """Return all operations, in the order in which they were started or last resumed."""
@@ -325,36 +313,19 @@ class Records:
         self._changed("operation", id)
         return found
 
-    def snapshots(self) -> list[SnapshotRecord]:
-        """Return all etcd snapshots, oldest first."""
-        return sorted(self._all("snapshot", SnapshotRecord), key=lambda record: record.created)
-
-    def require_snapshot(self, name: str) -> SnapshotRecord:
-        """Return a snapshot record. Raises Refused for an unknown name."""
-        record = self._get("snapshot", name, SnapshotRecord)
-        if record is None:
-            raise Refused(f"there is no snapshot {name}", "run `kfctl etcd snapshot list` to list the snapshots")
-        return record
-
-    def put_snapshot(self, record: SnapshotRecord) -> None:
-        self._put("snapshot", record.name, record)
-
-    def delete_snapshot(self, name: str) -> bool:
-        return self._delete("snapshot", name)
-
     def csrs(self) -> list[CSRRecord]:
         return self._all("request", CSRRecord)
 
     def csr(self, name: str) -> CSRRecord | None:
-        return self._get("request", name, CSRRecord)
+        return self.get("request", name, CSRRecord)
 
     def put_csr(self, record: CSRRecord) -> None:
-        self._put("request", record.request.name, record)
+        self.put("request", record.request.name, record)
 
     def delete_csrs(self, host: str) -> None:
         for record in self.csrs():
             if record.host == host:
-                self._delete("request", record.request.name)
+                self.delete("request", record.request.name)
 
     def operation_of(self, host: str) -> OperationRecord | None:
         """Return the newest operation that changes a host, or None."""

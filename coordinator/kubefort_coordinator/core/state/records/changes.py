@@ -20,6 +20,7 @@ from kubefort.model.spec import (
 )
 from kubefort.model.status import Facts
 from kubefort.model.tunnel import TunnelUse
+
 from kubefort_coordinator.core.state.records.documents import (
     Attempt,
     Cordon,

@@ -1,4 +1,4 @@
-"""The stored record types: cluster, hosts, tokens, operators, snapshots, CSRs and operations."""
+"""The stored record types: cluster, hosts, tokens, operators, CSRs and operations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kubefort.model.connectivity import Step
 from kubefort.model.document import Document
 from kubefort.model.keys import Key, KeyStep
 from kubefort.model.operation import OperationState
-from kubefort.model.overview import IdentityState, SigningRequest, SnapshotOverview
+from kubefort.model.overview import IdentityState, SigningRequest
 from kubefort.model.power import Bmc
 from kubefort.model.power_record import PowerRecord
 from kubefort.model.service_addresses import ServiceAddress
@@ -28,8 +28,6 @@ from kubefort.model.spec import (
 )
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.tunnel import TunnelUse
-
-SNAPSHOT_SUFFIX = ".tar"
 
 
 class Settings(Document, frozen=True):
@@ -231,7 +229,7 @@ class ClusterRecord(Document, frozen=True):
         overrides: The version overrides for joining hosts; see kubefort_coordinator.core.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
         reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
-        core_objects: The objects that the cluster is known to have had; see kubefort_coordinator.features.addons.own_objects.
+        core_objects: The objects that the cluster is known to have had; see features.addons.own_objects.
     """
 
     cluster: Cluster
@@ -406,35 +404,6 @@ class TokenRecord(Document, frozen=True):
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     created: float = 0.0
-
-
-class SnapshotRecord(SnapshotOverview, frozen=True, kw_only=True):
-    """An etcd snapshot.
-
-    Attributes:
-        sha256: The checksum of the compressed and encrypted file.
-        data_size, data_sha256: The size in bytes and the checksum of the plain snapshot.
-        encryption_keys: PROVIDER:NAME of each key that encrypts one of its Secrets.
-        cas: The digests of the cluster CA certificates that it contains, or () if they are unknown.
-        imported: Whether it was added from a file or fetched from S3. It then stays until it is deleted.
-    """
-
-    sha256: str
-    data_size: int
-    data_sha256: str
-    encryption_keys: tuple[str, ...] = ()
-    cas: tuple[str, ...] = ()
-    imported: bool = False
-
-    @property
-    def data(self) -> Artifact:
-        """The plain snapshot, as an artifact for a host that restores it."""
-        return Artifact(kind="snapshot", name=self.name, sha256=self.data_sha256, size=self.data_size)
-
-    @property
-    def artifact(self) -> Artifact:
-        """The encrypted file, as an artifact for the hosts that keep it."""
-        return Artifact(kind="snapshot", name=f"{self.name}{SNAPSHOT_SUFFIX}", sha256=self.sha256, size=self.size)
 
 
 class CSRRecord(Document, frozen=True):

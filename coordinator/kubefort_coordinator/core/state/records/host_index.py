@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.status import Facts
+
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 

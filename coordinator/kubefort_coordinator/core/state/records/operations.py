@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 from kubefort.model.document import decode, encode
 from kubefort.model.operation import PhaseState
 from kubefort.model.phases import changed_positions, with_phases
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.store import Store
-from msgspec.structs import replace
 
 
 @dataclass

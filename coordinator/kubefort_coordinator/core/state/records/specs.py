@@ -10,6 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Document, decode, encode
 from kubefort.model.spec import Artifact, Node, NodeSpec, SmokeTestSpec, Upgrade
+
 from kubefort_coordinator.core.state.store import Store
 
 SPEC, SHARED = "spec", "shared-spec"

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from kubefort import __version__
 from kubefort.errors import Refused
 from kubefort.model.document import decode, encode
+
 from kubefort_coordinator.core.state.store import Store
 
 Migration = Callable[[Store], None]
@@ -20,7 +21,7 @@ MIGRATIONS: tuple[Migration, ...] = ()
 
 A migration rewrites raw JSON with `Store.items` and `Store.put`, because the record classes describe only the newest
 version. An older coordinator refuses a migrated store, so the rollback of a self-upgrade uses a copy from before the
-migration; see daemon.backup.roll_back.
+migration; see features.backups.backup.roll_back.
 """
 
 VERSION_KEY = ("meta", "schema-version")

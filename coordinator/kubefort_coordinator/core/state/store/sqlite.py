@@ -11,6 +11,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.system import files
+
 from kubefort_coordinator.core.state.store.migrations import require_supported
 
 EVENT_LOG_BYTES, OWNER_BYTES = 2 << 20, 256 << 10

@@ -22,8 +22,9 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.bounds import is_address
 from kubefort.model.connectivity import HOST_PORTS, NAMESPACE, STEPS, Answer, Request, Step, Target
 from kubefort.model.document import Object
+
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, readiness
+from kubefort_coordinator.core.clients.kubernetes.client import MANY, ApiError, KubernetesClient, readiness
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import SYSTEM, image
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
@@ -31,7 +32,7 @@ from kubefort_coordinator.core.util import background
 from kubefort_coordinator.features.health.cluster import ready_client
 from kubefort_coordinator.features.health.connectivity import objects
 from kubefort_coordinator.features.health.connectivity.verdict import Evidence, judge
-from kubefort_coordinator.features.health.nodes import MANY, pressures
+from kubefort_coordinator.features.health.nodes import pressures
 
 SAMPLE, PEERS = 12, 2
 POLL_S, REPEAT_S, ANSWER_S, DELETE_S = 0.25, 2.4, 4.0, 2.0
@@ -186,7 +187,7 @@ class _Run:
     async def _ask(self, name: str, request: Request) -> Answer | None:
         with contextlib.suppress(TimeoutError):
             wait = ANSWER_S if not self.timeouts.final else 4 * ANSWER_S
-            return await self.coordinator.pod_checks.ask(name, request, request.seconds + wait)
+            return await self.coordinator.questions.pods.ask(name, request, request.seconds + wait)
         return None
 
     async def _create(self, api: KubernetesClient, ports: Mapping[str, int]) -> tuple[str, dict[str, Object]]:

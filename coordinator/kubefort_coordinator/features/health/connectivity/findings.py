@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from kubefort.model.connectivity import Step
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import duration
+
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.text import format_names

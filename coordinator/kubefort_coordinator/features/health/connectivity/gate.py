@@ -8,6 +8,8 @@ from typing import ClassVar
 
 from kubefort.model.connectivity import Step
 from kubefort.model.operation import GateSettings
+from msgspec.structs import replace
+
 from kubefort_coordinator.core.agents.connectivity_results import Result
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
@@ -15,7 +17,6 @@ from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.state.records import OperationRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.health.connectivity import check, findings
-from msgspec.structs import replace
 
 REUSE_S = 60.0
 """A node that was a peer in the check of the last batch is not checked again this soon."""
@@ -103,16 +104,14 @@ class CheckConnectivity(BatchPhase):
         )
 
 
-async def return_to_service(coordinator: Coordinator, name: str) -> str:
+async def release_in_batch(coordinator: Coordinator, name: str) -> str:
     """Uncordon a host that a rollout has changed, once its pods work. Return what to wait for, or "".
 
     That is left to CheckConnectivity, except in a larger batch, where the drain of another host may need this node.
     """
     running = (each for each in coordinator.records.operations() if each.state.status == "running")
     worked = next((each.worked for each in running if name in each.worked), {})
-    if not worked:
-        await cordon.release(coordinator, name)
-    elif len(worked) > 1 and coordinator.records.require_host(name).cordon:
+    if len(worked) > 1 and coordinator.records.require_host(name).cordon:
         wait = await _check(coordinator, {name: worked[name]})
         if coordinator.timers.elapsed("pods-work", name, active=bool(wait)) < IN_BATCH_S:
             return wait

@@ -10,6 +10,7 @@ from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.connectivity import NAMESPACE, POD_PORT
 from kubefort.model.document import Object
 from kubefort.model.text import abridged, one_line, quoted
+
 from kubefort_coordinator.core.agents.connectivity_results import Fault
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed
 from kubefort_coordinator.features.health.network import has_enforcer

@@ -10,8 +10,9 @@ from typing import Protocol
 from kubefort.model import document
 from kubefort.model.power import Identity, PowerReading, PowerState, parse_address, uuid_forms
 from kubefort.model.text import printable
-from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, PowerError, Request
 from msgspec.structs import replace
+
+from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, PowerError, Request
 
 
 class Machine(Protocol):

@@ -12,9 +12,10 @@ from uuid import UUID
 
 from kubefort.errors import describe
 from kubefort.model.power import BmcAddress, PowerState
-from kubefort_coordinator.features.power.bmc.call import PowerError, Request
 from pyghmi.exceptions import IpmiException
 from pyghmi.ipmi.private.session import Session
+
+from kubefort_coordinator.features.power.bmc.call import PowerError, Request
 
 # (network function, command), from appendix G of IPMI 2.0
 _CHASSIS_STATUS, _CHASSIS_CONTROL, _SYSTEM_GUID = (0, 0x01), (0, 0x02), (6, 0x37)

@@ -18,12 +18,13 @@ import urllib3
 from kubefort.errors import describe
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.power import BmcAddress, PowerState, parse_address
-from kubefort_coordinator.features.power.bmc.call import PowerError, Request
 from requests.adapters import HTTPAdapter
 from sushy.auth import BasicAuth
 from sushy.connector import Connector
 from sushy.exceptions import AccessError, HTTPError
 from sushy.resources.system.system import System
+
+from kubefort_coordinator.features.power.bmc.call import PowerError, Request
 
 MAX_ANSWER_BYTES = 1 << 20
 _CONNECT_TIMEOUT_S, _READ_TIMEOUT_S = 5, 20

@@ -28,12 +28,12 @@ async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
 
     monkeypatch.setattr(hold, "held", held)
     monkeypatch.setattr(traffic_pause, "RESPONSE_TIMEOUT_S", LONG)
-    async with world.coordinator.holds.pause(["cp-1"]):
+    async with world.coordinator.questions.holds.pause(["cp-1"]):
         done.put_nowait("hand over")
     assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
 
 
 async def test_pause_proceeds_without_unresponsive_host(world: World) -> None:
-    async with world.coordinator.holds.pause(["cp-1"]):
-        assert len(world.coordinator.holds.pending("cp-1")) == 1
-    assert world.coordinator.holds.pending("cp-1") == []
+    async with world.coordinator.questions.holds.pause(["cp-1"]):
+        assert len(world.coordinator.questions.holds.pending("cp-1")) == 1
+    assert world.coordinator.questions.holds.pending("cp-1") == []

@@ -22,9 +22,10 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.core.api import own_operation
 from kubefort_coordinator.core.api.permissions import role_for_request
 from kubefort_coordinator.core.operations import join, reset
-from kubefort_coordinator.core.operations.registry import GROUPS
-from kubefort_coordinator.core.state.records import OperationRecord, SnapshotRecord
+from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.records import CLUSTER, node
 from tests.support.coordinator.running import ENTRIES, Running
 from tests.support.coordinator.world import LONG, Host, World
@@ -194,7 +195,7 @@ async def test_worker_cannot_fetch_a_snapshot(world: World) -> None:
         data_size=1,
         data_sha256="b" * 64,
     )
-    world.coordinator.records.put_snapshot(record)
+    SNAPSHOT_TABLE.put(world.coordinator.records, record)
     async with host.stub() as stub:
         call = stub.FetchArtifact(fleet_pb2.FetchArtifactRequest(sha256=record.sha256))
         assert isinstance(await error_of(call.read()), Refused)
@@ -208,12 +209,12 @@ async def test_host_cannot_pause_itself_by_claiming_to_have_diverged(world: Worl
     async with host.stub() as stub:
         first, second = stub.Connect(), stub.Connect()
         await first.write(hello(generation=500, spec=document.encode(forged)))
-        await world.until(lambda: coordinator.fencing.diverged_fields("w-1") == ["paused_until"])
-        coordinator.fencing.force_sync("w-1")
+        await world.until(lambda: coordinator.terms.diverged_fields("w-1") == ["paused_until"])
+        coordinator.terms.force_sync("w-1")
         await second.write(hello(generation=900, spec=document.encode(forged)))
         assert (await within(LONG, second.read())).routes
         assert (await within(LONG, second.read())).spec
-    assert (coordinator.fencing.diverged_fields("w-1"), coordinator.hosts.is_paused("w-1")) == ([], False)
+    assert (coordinator.terms.diverged_fields("w-1"), coordinator.hosts.is_paused("w-1")) == ([], False)
 
 
 async def test_revocation_ends_a_stream_whose_host_has_stopped_reading(world: World) -> None:
@@ -285,8 +286,11 @@ async def test_host_keeps_its_access_if_a_forced_reset_is_refused(running: Runni
         assert (await stub.FetchSecret(SECRET)).content
 
 
-def test_forced_reset_knows_every_rollout() -> None:
-    assert {*reset.ROLLOUTS} == {kind.name for group in ("upgrade", "rolling") for kind in GROUPS[group]}
+async def test_forced_reset_aborts_every_rollout_and_nothing_else(world: World) -> None:
+    for name, kind in OPERATION_TYPES.items():
+        running = OperationRecord(OperationState(f"{name}-1", name, "", "running", ()), {})
+        aborts = reset.preempts(ResetArguments("w-1", force=True), running, world.coordinator)
+        assert aborts == (kind.needs.name in ("upgrade", "rolling")), name
 
 
 @pytest.mark.parametrize("repeated", [False, True])
@@ -309,7 +313,7 @@ async def test_forced_reset_needs_the_role_to_abort_the_rollout(world: World, ki
     records, arguments = world.coordinator.records, document.encode(ResetArguments("w-1", force=True))
     request = control_pb2.StartOperationRequest(kind="reset", arguments=arguments)
     records.put_operation(OperationRecord(OperationState(f"{kind}-9", kind, "", "running", ()), {}))
-    assert role_for_request("/kubefort.v1.ControlService/StartOperation", request, records) == role
+    assert role_for_request("/kubefort.v1.ControlService/StartOperation", request, world.coordinator) == role
     records.delete_operation(f"{kind}-9")
 
 

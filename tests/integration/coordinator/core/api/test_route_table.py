@@ -88,7 +88,7 @@ async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_l
     await world.start()
     behind.start()
     await world.until(lambda: known.address in gateways(behind) and behind.specs[-1].term > 0)
-    await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["routes"])
+    await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["routes"])
     assert has_route()
     await confirm(running)
     assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""

@@ -22,7 +22,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.features.addons import charts, drift, phases, releases
 from kubefort_coordinator.features.addons.helm import WORKSPACE, Helm
-from kubefort_coordinator.features.addons.records import AddonRecord, Release
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, Release
 from kubefort_coordinator.features.reconfigure.settings import RemoveCoreComponents
 from msgspec.structs import replace
 
@@ -126,18 +126,20 @@ async def test_pruning_deletes_only_what_manifests_created_and_no_data(site: Sit
     assert await site.get("Toy", "ball", f"{group}/v1") is None
     assert "deletionTimestamp" not in (await site.get("PersistentVolumeClaim", "data"))["metadata"]
     assert len(state.phases[-1].warnings.splitlines()) == 2  # the CRD and the claim
-    assert (site.coordinator.records.addons(), site.coordinator.pki.stored_files()) == ([], set())
+    assert (ADDON_TABLE.all(site.coordinator.records), site.coordinator.pki.stored_files()) == ([], set())
 
 
 async def test_a_chart_is_installed_changed_repaired_and_removed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     (site.directory / "values.yaml").write_text("text: overridden")
     first = site.chart("web", PAGE, CLAIM, config_map("old"), values={"text": PASSWORD}, valuesFiles=["values.yaml"])
     plan = await site.start(first, dry_run=True)
-    assert (len(plan.differences), site.coordinator.records.addons()) == (1, [])
+    assert (len(plan.differences), ADDON_TABLE.all(site.coordinator.records)) == (1, [])
     await site.apply(first)
     assert (await site.get("ConfigMap", "page"))["data"] == {"text": PASSWORD}
     records = site.coordinator.records
-    assert PASSWORD.encode() not in document.encode((plan, records.cluster(), records.operations(), records.addons()))
+    assert PASSWORD.encode() not in document.encode(
+        (plan, records.cluster(), records.operations(), ADDON_TABLE.all(records))
+    )
     assert not [*(site.coordinator.directory / WORKSPACE).iterdir()]
 
     await site.apply(site.chart("web", PAGE, valuesFiles=["values.yaml"]))
@@ -172,10 +174,10 @@ async def test_only_a_change_renders_a_chart_again(site: Site, monkeypatch: pyte
     addon, records = site.example("db", "random-secret-chart"), site.coordinator.records
     await site.apply(addon)
     password = (await site.get("Secret", "database"))["data"]
-    (record,) = records.addons()
+    (record,) = ADDON_TABLE.all(records)
 
     async def resume() -> None:  # the coordinator was killed just after helm had ended
-        records.put_addon(replace(record, applied="", release=Release()))
+        ADDON_TABLE.put(records, replace(record, applied="", release=Release()))
         await site.apply(addon)
 
     for fix in (lambda: repair(site, monkeypatch), lambda: site.apply(addon), resume):
@@ -184,7 +186,7 @@ async def test_only_a_change_renders_a_chart_again(site: Site, monkeypatch: pyte
         await fix()
         assert ({*await site.config_maps()}, await site.reasons()) == ({"banner"}, [])
         assert (await site.get("Secret", "database"))["data"] == password
-    records.put_addon(replace(record, ready=False))  # its workloads were too slow
+    ADDON_TABLE.put(records, replace(record, ready=False))  # its workloads were too slow
     await site.apply(addon | {"wait": True})
     assert await statuses(site, "db") == ["deployed"]
     await site.apply()
@@ -229,8 +231,8 @@ async def test_an_addon_from_a_backup_is_repaired_only_after_it_was_found_intact
 ) -> None:
     wanted = site.manifests("one", config_map("a"))
     await site.apply(wanted)
-    (record,) = site.coordinator.records.addons()
-    site.coordinator.records.put_addon(replace(record, from_backup=True))
+    (record,) = ADDON_TABLE.all(site.coordinator.records)
+    ADDON_TABLE.put(site.coordinator.records, replace(record, from_backup=True))
     await site.server.client.delete("ConfigMap", "a", site.namespace)
     assert (await site.reasons(), await repair(site, monkeypatch)) == (["AddonMissing"], False)
     await site.apply(wanted)
@@ -425,7 +427,7 @@ async def test_the_release_of_someone_else_is_neither_changed_nor_removed(site: 
 
 
 async def test_a_release_that_someone_installed_after_an_interrupted_attempt_stays(site: Site) -> None:
-    site.coordinator.records.put_addon(AddonRecord("web", site.namespace, release=Release()))
+    ADDON_TABLE.put(site.coordinator.records, AddonRecord("web", site.namespace, release=Release()))
     site.chart("web", config_map("theirs"))
     await site.helm("install", "web", str(site.directory / "web"), "--create-namespace")
     await site.apply()

@@ -50,7 +50,7 @@ async def boot(
     await host.stop()
     host.addresses, host.networks = addresses, (network, also)
     host.start()
-    await running.world.until(lambda: host_addresses.reported(coordinator, name) is not None)
+    await running.world.until(lambda: coordinator.sessions.facts_of(name) is not None)
     coordinator.sessions.session(name).source = source or addresses[0]
 
 

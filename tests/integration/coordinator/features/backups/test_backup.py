@@ -13,13 +13,14 @@ from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator.core.api.control import Control
+from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records import OperatorRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import take_over
 from kubefort_coordinator.features.backups.backup import write as write_backup
+from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.main import restore_backup
 
 from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
@@ -52,7 +53,7 @@ async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: R
     assert [host.specs[-1].snapshots for host in planes] == [copies] * 3
     assert planes[0].specs[-1].restarts == restarts, "otherwise all etcd members would restart at once"
 
-    await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
+    await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
     assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
     with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator confirm"):
@@ -80,9 +81,9 @@ async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_conf
         asked.append(coordinator.records.is_unconfirmed())
 
     def reasons() -> list[str]:
-        return [each.reason for each in findings(Control(coordinator, world.server.runner).overview())]
+        return [each.reason for each in findings(Overviews(coordinator, world.server.runner).overview())]
 
-    monkeypatch.setattr(scheduler, "JOBS", (("etcd-snapshot", due),))
+    monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
     monkeypatch.setattr(coordinator.audit, "flush", lambda: passes.append(None))
     loop = asyncio.create_task(scheduler.run(coordinator, world.server.runner, 0.01))
     await world.until(lambda: len(passes) > 2)
@@ -140,7 +141,7 @@ async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_new
     async with host.stub() as stub:
         call = stub.Connect()
         await call.write(hello_with_undecodable_spec(term=0, generation=500))
-        await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["spec"])
+        await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["spec"])
         await running.start("force-sync", ForceSyncArguments("w-1"))
         assert (await call.read()).routes
         first = document.decode((await call.read()).spec, NodeSpec, "spec")

@@ -20,6 +20,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records import ClusterRecord
 from kubefort_coordinator.features.backups import etcd_data, snapshots
+from kubefort_coordinator.features.backups.feature import Backups
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
 
 from tests.support.coordinator.fakes import bundle
@@ -35,7 +37,7 @@ class Site:
     def __init__(self, directory: Path) -> None:
         files.write(directory / "request", identity.new_csr(identity.new_key(), "admin"))
         setup(directory / "state", "127.0.0.1", directory / "request", directory / "operator")
-        self.coordinator, self.members = Coordinator(directory / "state"), Members(directory)
+        self.coordinator, self.members = Coordinator(directory / "state", features=FEATURES), Members(directory)
         self.data = directory / "m0"
         cluster = Cluster("v1.36.2", etcd_snapshots=EtcdSnapshots(retention=1))
         self.coordinator.records.put_cluster(ClusterRecord(cluster, first="cp1", bootstrapped=True))
@@ -130,7 +132,7 @@ async def test_nothing_is_scheduled_until_the_data_is_accepted(
     async def due(_: Coordinator) -> None:
         asked.append(coordinator.records.require_cluster().data_problem)
 
-    monkeypatch.setattr(scheduler, "JOBS", (("etcd-snapshot", due),))
+    monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
     loop = asyncio.create_task(scheduler.run(coordinator, world.server.runner, every=0.01))
     try:
         await world.until(lambda: bool(coordinator.records.require_cluster().data_problem))

@@ -11,9 +11,10 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments, VerifySnapshotArguments
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records import ClusterRecord
-from kubefort_coordinator.features.backups import backup_file, snapshot_contents, snapshots
+from kubefort_coordinator.features.backups import backup_file, schedule, snapshot_contents, snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
+from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import CONTROL_PLANES, Running
@@ -25,7 +26,7 @@ from tests.support.servers.processes import eventually
 @pytest.fixture
 async def real(tmp_path: Path) -> AsyncIterator[Coordinator]:
     """Provide a coordinator whose only etcd member is a real one on loopback."""
-    coordinator, members = Coordinator(tmp_path / "state"), Members(tmp_path)
+    coordinator, members = Coordinator(tmp_path / "state", features=FEATURES), Members(tmp_path)
     settings = EtcdSnapshots(retention=2)
     record = ClusterRecord(Cluster("v1.36.2", etcd_snapshots=settings), first="cp1", bootstrapped=True)
     coordinator.records.put_cluster(record)
@@ -91,14 +92,14 @@ async def test_an_import_is_described_by_the_latest_values_in_the_file(real: Coo
 
 async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: Coordinator) -> None:
     _, second, third = [await snapshots.create(real) for _ in range(3)]
-    assert real.records.snapshots() == [second, third]
+    assert SNAPSHOT_TABLE.all(real.records) == [second, third]
     file = snapshots.path(real, third)
     content = bytearray(file.read_bytes())
     content[len(content) // 2] ^= 1
     file.write_bytes(content)
     with pytest.raises(KubefortError):
         await snapshots.verify(real, third)
-    assert real.records.require_snapshot(third.name).verified == 0
+    assert require_snapshot(real.records, third.name).verified == 0
     fourth = await snapshots.create(real)
     assert files(real) == [each.artifact.name for each in (second, third, fourth)]
     fifth = await snapshots.create(real)
@@ -109,15 +110,15 @@ async def test_snapshots_are_replicated_to_every_control_plane_host(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await running.bootstrap()
-    assert not scheduler.snapshot_due(running.world.coordinator)
-    monkeypatch.setattr(scheduler, "FIRST_AFTER_S", 0.0)
-    assert scheduler.snapshot_due(running.world.coordinator)
+    assert not schedule.snapshot_due(running.world.coordinator)
+    monkeypatch.setattr(schedule, "FIRST_AFTER_S", 0.0)
+    assert schedule.snapshot_due(running.world.coordinator)
     state = await running.end((await running.start("etcd-snapshot", SnapshotArguments("before"))).id)
     assert (state.status, state.error) == ("succeeded", "")
     coordinator = running.world.coordinator
     assert [state.requested_by] == [f"operator/{each.name}" for each in coordinator.records.operators()]
-    assert not scheduler.snapshot_due(coordinator)
-    (record,) = coordinator.records.snapshots()
+    assert not schedule.snapshot_due(coordinator)
+    (record,) = SNAPSHOT_TABLE.all(coordinator.records)
     given = {host.name: host.specs[-1].snapshots for host in running.world.hosts}
     assert given == {**dict.fromkeys(CONTROL_PLANES, (record.artifact,)), "w-1": ()}
     state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)
@@ -125,7 +126,7 @@ async def test_snapshots_are_replicated_to_every_control_plane_host(
     snapshots.path(coordinator, record).unlink()
     state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)
     assert (state.status, "is missing" in state.error) == ("failed", True)
-    assert scheduler.snapshot_due(coordinator)
+    assert schedule.snapshot_due(coordinator)
 
 
 async def test_argument_of_one_operator_cannot_control_the_terminal_of_another(running: Running) -> None:

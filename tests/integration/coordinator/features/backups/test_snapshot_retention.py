@@ -14,18 +14,19 @@ from kubefort.model.cluster import EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import OperationState, ResetArguments
 from kubefort.system import etcdutl, files
-from kubefort_coordinator.core.api.control import Control
+from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.core.operations.reset import ResetHost
-from kubefort_coordinator.core.state.records import OperationRecord, OperatorRecord, SnapshotRecord
+from kubefort_coordinator.core.state.records import OperationRecord, OperatorRecord
 from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.backups import backup_file, retention, snapshots
+from kubefort_coordinator.features.backups import backup_file, retention, schedule, snapshots
 from kubefort_coordinator.features.backups.backup import write as write_backup
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import restore_backup
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.running import Running
 
 KEY = encryption.new_key()
@@ -44,7 +45,7 @@ async def coordinator(running: Running) -> Coordinator:
 async def save(running: Running, name: str = "") -> SnapshotRecord:
     state = await running.end((await running.start("etcd-snapshot", SnapshotArguments(name))).id)
     assert (state.status, state.error) == ("succeeded", "")
-    return running.world.coordinator.records.snapshots()[-1]
+    return SNAPSHOT_TABLE.all(running.world.coordinator.records)[-1]
 
 
 @pytest.mark.parametrize(
@@ -62,7 +63,7 @@ async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(
         patch.setattr(etcdutl, "TIMEOUT_S", 0.3)
         with pytest.raises(KubefortError):
             await snapshots.verify(coordinator, record)
-    assert coordinator.records.require_snapshot(record.name) == record
+    assert require_snapshot(coordinator.records, record.name) == record
 
 
 async def test_named_and_added_snapshots_do_not_expire(running: Running, coordinator: Coordinator) -> None:
@@ -70,7 +71,7 @@ async def test_named_and_added_snapshots_do_not_expire(running: Running, coordin
     added = await snapshots.add(coordinator, snapshots.path(coordinator, named), "added")
     automatic = [await save(running) for _ in range(3)]
     kept = {each.artifact for each in (named, added, *automatic[1:])}
-    assert {each.artifact for each in coordinator.records.snapshots()} == kept
+    assert {each.artifact for each in SNAPSHOT_TABLE.all(coordinator.records)} == kept
     assert {file.name for file in snapshots.directory(coordinator).glob("*.tar")} == {each.name for each in kept}
     assert {*coordinator.publisher.spec("cp-2").snapshots} == kept
     with pytest.raises(InvalidInput):
@@ -80,12 +81,12 @@ async def test_named_and_added_snapshots_do_not_expire(running: Running, coordin
 async def test_each_series_expires_only_its_own_snapshots(running: Running, coordinator: Coordinator) -> None:
     for _ in range(2):
         await running.end((await running.start("etcd-snapshot", SnapshotArguments(scheduled=True))).id)
-    kept = coordinator.records.snapshots()
+    kept = SNAPSHOT_TABLE.all(coordinator.records)
     for series in (retention.BEFORE_UPGRADE, retention.BEFORE_RESTORE):
         kept += [await snapshots.create(coordinator, series=series) for _ in range(3)][1:]
     kept += [await save(running) for _ in range(4)][2:]
     assert [retention.series_of(each.name) for each in kept[:2]] == [retention.SCHEDULED] * 2
-    assert coordinator.records.snapshots() == kept
+    assert SNAPSHOT_TABLE.all(coordinator.records) == kept
     assert {*coordinator.publisher.spec("cp-2").snapshots} == {each.artifact for each in kept}
 
 
@@ -108,23 +109,23 @@ async def test_an_import_keeps_its_name_and_neither_expires_nor_expires_others(
     await snapshots.delete(coordinator, "a")
     added = await snapshots.add(coordinator, Path(file))
     scheduled = [await snapshots.create(coordinator, series=retention.SCHEDULED) for _ in range(3)]
-    assert (added.name, {*coordinator.records.snapshots()}) == (name, {added, *scheduled[1:]})
+    assert (added.name, {*SNAPSHOT_TABLE.all(coordinator.records)}) == (name, {added, *scheduled[1:]})
     assert snapshots.expired(coordinator, ["etcd-20190101T000000Z"], [added, scheduled[2]]) == set()
 
 
 async def test_only_a_lasting_snapshot_postpones_the_schedule(
     running: Running, coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "FIRST_AFTER_S", 0.0)
+    monkeypatch.setattr(schedule, "FIRST_AFTER_S", 0.0)
     await save(running)
     assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments(file="/missing"))).id)).error
-    assert scheduler.snapshot_due(coordinator)
+    assert schedule.snapshot_due(coordinator)
     first = await snapshots.create(coordinator, series=retention.SCHEDULED)
-    assert not scheduler.snapshot_due(coordinator)
+    assert not schedule.snapshot_due(coordinator)
     coordinator.clock = lambda: first.created - 86400
-    assert scheduler.snapshot_due(coordinator)
+    assert schedule.snapshot_due(coordinator)
     await snapshots.create(coordinator, series=retention.SCHEDULED)
-    assert not scheduler.snapshot_due(coordinator), "a clock that was set back causes only one snapshot"
+    assert not schedule.snapshot_due(coordinator), "a clock that was set back causes only one snapshot"
 
 
 async def test_a_clock_that_was_set_back_does_not_expire_the_newest_snapshots(coordinator: Coordinator) -> None:
@@ -132,7 +133,7 @@ async def test_a_clock_that_was_set_back_does_not_expire_the_newest_snapshots(co
     await snapshots.create(coordinator)
     coordinator.clock = lambda: first.created - 86400
     newest = [await snapshots.create(coordinator) for _ in range(2)]
-    assert {*coordinator.records.snapshots()} == {*newest}
+    assert {*SNAPSHOT_TABLE.all(coordinator.records)} == {*newest}
 
 
 @pytest.mark.parametrize("wrong_s", [5 * 365 * 86400, -5 * 365 * 86400])
@@ -142,10 +143,10 @@ async def test_a_snapshot_from_a_wrong_year_displaces_and_renames_no_others(
     first, right = await snapshots.create(coordinator), coordinator.clock
     coordinator.clock = lambda: right() + wrong_s
     await snapshots.create(coordinator)
-    assert first in coordinator.records.snapshots()
+    assert first in SNAPSHOT_TABLE.all(coordinator.records)
     coordinator.clock = right
     newest = [await snapshots.create(coordinator) for _ in range(2)]
-    assert {*newest} <= {*coordinator.records.snapshots()}
+    assert {*newest} <= {*SNAPSHOT_TABLE.all(coordinator.records)}
     assert newest[-1].name <= retention.next_name(retention.MANUAL, (), right() + 60)
 
 
@@ -160,8 +161,8 @@ async def test_hosts_keep_their_copy_if_the_coordinator_s_is_lost(
     await save(running)
     assert record.artifact in coordinator.publisher.spec("cp-2").snapshots
     shutil.move(tmp_path / "on-a-host", file)
-    await snapshots.verify(coordinator, coordinator.records.require_snapshot("a"))
-    assert coordinator.records.require_snapshot("a").verified
+    await snapshots.verify(coordinator, require_snapshot(coordinator.records, "a"))
+    assert require_snapshot(coordinator.records, "a").verified
 
 
 async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
@@ -169,8 +170,8 @@ async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
 ) -> None:
     named, automatic = await save(running, "a"), await snapshots.create(coordinator)
     await save(running, "b")
-    for record in coordinator.records.snapshots():
-        coordinator.records.delete_snapshot(record.name)
+    for record in SNAPSHOT_TABLE.all(coordinator.records):
+        SNAPSHOT_TABLE.delete(coordinator.records, record.name)
     coordinator.clock = lambda: automatic.created + 60
     await save(running)
     assert {named.artifact, automatic.artifact} <= {*coordinator.publisher.spec("cp-2").snapshots}
@@ -191,7 +192,7 @@ async def test_a_reset_keeps_a_snapshot_that_only_the_hosts_have(
     own = snapshots.path(coordinator, record)
     shutil.move(own, tmp_path / own.name)
     if not recorded:
-        coordinator.records.delete_snapshot("a")
+        SNAPSHOT_TABLE.delete(coordinator.records, "a")
     await ResetHost("cp-1").run(coordinator)
     assert coordinator.publisher.spec("cp-1").stage == "absent"
     assert files.sha256(own) == record.sha256
@@ -248,7 +249,7 @@ async def test_a_missing_snapshot_key_is_created_unless_snapshots_need_it(
 
 
 def asks_for_backup(coordinator: Coordinator) -> bool:
-    overview = Control(coordinator, Runner(coordinator, OPERATION_TYPES, interruption)).overview()
+    overview = Overviews(coordinator, Runner(coordinator, OPERATION_TYPES)).overview()
     return any(each.command.startswith("kfctl backup") for each in findings(overview))
 
 
@@ -283,4 +284,6 @@ async def test_doctor_reports_a_backup_that_no_longer_covers_a_restore(
         write_backup(coordinator.directory, tmp_path / "backup", "age1invalid")
     assert asks_for_backup(coordinator), "a failed backup does not count"
     restore_backup(tmp_path / "next", tmp_path / "backup", KEY, "192.0.2.2")
-    assert not asks_for_backup(Coordinator(tmp_path / "next")), "it is covered by the backup that it came from"
+    assert not asks_for_backup(Coordinator(tmp_path / "next", features=FEATURES)), (
+        "it is covered by the backup that it came from"
+    )

@@ -11,6 +11,7 @@ from kubefort.model.cluster import S3, EtcdSnapshots
 from kubefort.model.etcd_operation import FetchSnapshotArguments, SnapshotArguments
 from kubefort.model.operation import ConfigureArguments, OperationState
 from kubefort_coordinator.features.backups import snapshots, snapshots_s3
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 
 from tests.support.coordinator.running import Running
 from tests.support.servers import s3
@@ -44,15 +45,15 @@ async def test_latest_snapshots_are_kept_and_can_be_fetched_without_a_record(run
     await use(running, store)
     coordinator = running.world.coordinator
     assert [await save(running, "") for _ in range(3)] == [""] * 3
-    older, newest = coordinator.records.snapshots()
-    for record in coordinator.records.snapshots():
+    older, newest = SNAPSHOT_TABLE.all(coordinator.records)
+    for record in SNAPSHOT_TABLE.all(coordinator.records):
         snapshots.path(coordinator, record).unlink()
-        coordinator.records.delete_snapshot(record.name)
+        SNAPSHOT_TABLE.delete(coordinator.records, record.name)
     await snapshots_s3.upload(coordinator)
     listed = await running.start("etcd-snapshot-fetch", FetchSnapshotArguments(), dry_run=True)
     assert listed.warnings[0].endswith(f"has {older.name}, {newest.name}")
     assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments())).status == "succeeded"
-    (back,) = coordinator.records.snapshots()
+    (back,) = SNAPSHOT_TABLE.all(coordinator.records)
     assert (back.name, back.data_sha256, back.uploaded) == (newest.name, newest.data_sha256, True)
     assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("a"))).status == "failed"
 
@@ -76,7 +77,7 @@ async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: 
     await use(running, store)
     coordinator = running.world.coordinator
     await save(running, "before-migration")
-    coordinator.records.delete_snapshot("before-migration")  # as after a restore from an older backup
+    SNAPSHOT_TABLE.delete(coordinator.records, "before-migration")  # as after a restore from an older backup
     for name in ("a", "b", "", "", ""):
         await save(running, name)
     stored = await snapshots_s3.stored(coordinator)
@@ -91,7 +92,7 @@ async def test_an_object_in_the_store_is_not_overwritten(running: Running, store
     await snapshots_s3.bucket(coordinator).put(earlier)
     warning = await save(running, "a")
     assert (await snapshots_s3.stored(coordinator))["a"].size == earlier.stat().st_size
-    assert (bool(warning), coordinator.records.require_snapshot("a").uploaded) == (True, False)
+    assert (bool(warning), require_snapshot(coordinator.records, "a").uploaded) == (True, False)
 
 
 async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, store: S3) -> None:
@@ -99,9 +100,9 @@ async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, s
     await use(running, store)
     await save(running, "a")
     records = running.world.coordinator.records
-    records.put_snapshot(msgspec.structs.replace(records.require_snapshot("a"), uploaded=False))
+    SNAPSHOT_TABLE.put(records, msgspec.structs.replace(require_snapshot(records, "a"), uploaded=False))
     await snapshots_s3.upload(running.world.coordinator)
-    assert records.require_snapshot("a").uploaded
+    assert require_snapshot(records, "a").uploaded
 
 
 async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S3) -> None:
@@ -111,7 +112,7 @@ async def test_delete_removes_one_snapshot_everywhere(running: Running, store: S
     for name in "ab":
         await save(running, name)
     assert (await do(running, "etcd-snapshot-delete", {"name": "a"})).status == "succeeded"
-    (left,) = coordinator.records.snapshots()
+    (left,) = SNAPSHOT_TABLE.all(coordinator.records)
     assert [*await snapshots_s3.stored(coordinator)] == ["b"]
     assert [*snapshots.directory(coordinator).glob("*.tar")] == [snapshots.path(coordinator, left)]
     assert {coordinator.publisher.spec(host.name).snapshots for host in coordinator.hosts.control_planes()} == {

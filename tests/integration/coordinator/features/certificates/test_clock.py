@@ -15,10 +15,10 @@ from kubefort.model.status import CertificateState, NodeStatus
 from kubefort.pki import identity
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import clocks
-from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records import RebootState, Settings
 from kubefort_coordinator.features.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.features.power import guards as power_guards
+from kubefort_coordinator.features.virtual_ip import schedule
 from msgspec.structs import replace
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
@@ -62,10 +62,10 @@ async def test_times_from_a_clock_that_was_ahead_do_not_outlast_it(fleet: Fleet)
     assert host.power == PowerRecord("admin", now, "reboot", now, Fence(at=now), now, on_at=now)
     assert (host.reboot.ended, coordinator.publisher.spec("w1").renew_before) == (now, 0.0)
     assert coordinator.records.require_host("cp1") == untouched
-    fleet.now += scheduler.ROTATE_AFTER_S
+    fleet.now += schedule.ROTATE_AFTER_S
     for name in ALL:
         fleet.report(name)
-    assert scheduler.rotation_due(coordinator)
+    assert schedule.rotation_due(coordinator)
     assert power_guards.has_reported(coordinator, "w1", host.power.off_at)
 
 

@@ -18,6 +18,7 @@ from kubefort.model.operation import (
 from kubefort.model.status import RuntimeStatus
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.operations.upgrade import multi_minor
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running
@@ -57,7 +58,7 @@ async def test_cluster_upgrade_never_downgrades_etcd(running: Running) -> None:
     await cluster(running)
     add(running, "v1.37.0", "3.7.1")
     await upgrade_component(running, "etcd", "v1.37.0")
-    assert (running.fakes.kubernetes.log, len(running.world.coordinator.records.snapshots())) == ([], 1)
+    assert (running.fakes.kubernetes.log, len(SNAPSHOT_TABLE.all(running.world.coordinator.records))) == ([], 1)
     assert (await upgrade(running, options())).status == "succeeded"
     assert (source(running, "cp-2", "etcd"), source(running, "cp-2", "kube-apiserver")) == ("v1.37.0", NEW)
 

@@ -23,11 +23,12 @@ from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
+from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.fakes import FakeKubernetes
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.servers.binaries import etcd
 from tests.support.servers.processes import Process, eventually
 
@@ -92,7 +93,7 @@ class Hosts:
     """Three control-plane hosts on loopback, and their coordinator."""
 
     def __init__(self, directory: Path) -> None:
-        self.coordinator = Coordinator(directory / "coordinator")
+        self.coordinator = Coordinator(directory / "coordinator", features=FEATURES)
         records, pki = self.coordinator.records, self.coordinator.pki
         records.put_settings(Settings("127.0.0.1"))
         pki.ensure_fleet_ca()
@@ -124,7 +125,7 @@ class Hosts:
         api.coordinators.append(self.coordinator)
         self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
         self.agents = {name: Agent(self.coordinator, name, directory) for name in NAMES}
-        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES)
         work = (self.runner.run(), scheduler.run(self.coordinator, self.runner, 0.3))
         self.tasks = [asyncio.create_task(each) for each in (*work, *(a.obey() for a in self.agents.values()))]
 

@@ -104,7 +104,7 @@ async def test_a_dead_host_is_one_finding_without_advice_to_fetch_its_logs(
     async def is_reachable(address: str) -> bool:
         return False
 
-    monkeypatch.setattr("kubefort_coordinator.core.api.overview.is_reachable", is_reachable)
+    monkeypatch.setattr("kubefort_coordinator.features.health.overview.is_reachable", is_reachable)
     await running.world.host_named("w-1").stop()
     set_conditions(running, "w-1", {"type": "Ready", "status": "Unknown"})
     running.fakes.kubernetes.addons["kube-proxy"] = workload(1)

@@ -224,7 +224,7 @@ async def test_everything_that_could_not_be_checked_is_reported(
         ("APICheckFailed", "error", ""),
     ]
     assert [row.split()[4] for row in hosts_table(await checked(running)).splitlines()[1:]] == ["Unknown", "Ready"]
-    running.world.coordinator.health_checks.unanswered["cp-1"] -= BUSY_GRACE_S
+    running.world.coordinator.questions.health.unanswered["cp-1"] -= BUSY_GRACE_S
     assert ("AgentNotResponding", "error", "cp-1") in await reasons(running)
 
 
@@ -236,7 +236,7 @@ async def test_one_status_reports_a_frozen_agent_and_waits_longer_only_if_a_host
     coordinator = running.world.coordinator
     for name in ("IDLE_SILENT_ERROR_S", "SILENT_ERROR_S", "ANSWER_TIMEOUT_S"):
         monkeypatch.setattr(hosts, name, 0.3 if name == limit else 3600.0)
-    monkeypatch.setattr(coordinator.health_checks, "acknowledge", lambda *_: None)
+    monkeypatch.setattr(coordinator.questions.health, "acknowledge", lambda *_: None)
     running.world.host_named("w-1").health = None
     session = coordinator.sessions.session("w-1")
     assert session.status is not None
@@ -301,7 +301,7 @@ async def test_a_join_does_not_succeed_on_checks_that_are_unknown(running: Runni
 
 @pytest.mark.usefixtures("agent")
 async def test_a_real_agent_answers(world: World) -> None:
-    found = await world.coordinator.health_checks.ask("cp-1", None, LONG)
+    found = await world.coordinator.questions.health.ask("cp-1", None, LONG)
     assert found == HostHealth(spare_bytes=found.spare_bytes or 0)
 
 

@@ -40,7 +40,7 @@ class Fleet(Notifier):
         self.names: list[str] = []
         self.asked: list[str] = []
         self.frozen, self.slow = set[str](), set[str]()
-        self.coordinator.health_checks = RemoteChecks(self._wake)
+        self.coordinator.questions.health = RemoteChecks(self._wake)
 
     def grow(self, count: int) -> None:
         records, added = self.coordinator.records, range(len(self.names), count)
@@ -67,7 +67,7 @@ class Fleet(Notifier):
         return self
 
     def _respond(self, name: str) -> None:
-        checks, reported = self.coordinator.health_checks, self.coordinator.sessions.session(name).status
+        checks, reported = self.coordinator.questions.health, self.coordinator.sessions.session(name).status
         assert reported is not None
         for id in () if name in self.frozen else checks.pending(name):
             checks.acknowledge(name, id)
@@ -152,7 +152,7 @@ async def test_a_frozen_or_slow_host_is_reported_and_not_waited_for(large: Fleet
     assert await large.found(query) == late
     large.report("h-2", DNS)  # the result of its check
     assert await large.found(query) == [*late, ("DNSTimeout", "error", 1)]
-    large.coordinator.health_checks.silent["h-1"] -= hosts.SILENT_ERROR_S
+    large.coordinator.questions.health.silent["h-1"] -= hosts.SILENT_ERROR_S
     assert ("AgentNotResponding", "error", 1) in await large.found(query)
 
 
@@ -160,7 +160,7 @@ async def test_status_waits_for_the_verdict_if_most_hosts_are_still_checking(lar
     large.slow = {*large.names}
     checking = asyncio.create_task(large.found())
     assert not (await asyncio.wait({checking}, timeout=1.0))[0]
-    checks = large.coordinator.health_checks
+    checks = large.coordinator.questions.health
     for name in large.asked:
         checks.answer(name, next(iter(checks.pending(name))), HostHealth(checks=DNS))
     assert await checking == [("DNSTimeout", "error", 21)]
@@ -168,7 +168,7 @@ async def test_status_waits_for_the_verdict_if_most_hosts_are_still_checking(lar
 
 async def test_doctor_asks_every_selected_host(large: Fleet) -> None:
     large.frozen = {"h-59"}
-    large.coordinator.health_checks.silent["h-59"] = time.monotonic() - hosts.SILENT_ERROR_S
+    large.coordinator.questions.health.silent["h-59"] = time.monotonic() - hosts.SILENT_ERROR_S
     assert await large.found(HostQuery(selector="zone=b", limit=0), thorough=True) == [
         ("AgentNotResponding", "error", 1)
     ]
@@ -177,10 +177,10 @@ async def test_doctor_asks_every_selected_host(large: Fleet) -> None:
 
 async def test_a_host_that_missed_a_check_is_reported_whatever_is_selected(large: Fleet) -> None:
     large.frozen, silent = {"h-59"}, [("AgentNotResponding", "error", 1)]
-    large.coordinator.health_checks.silent["h-59"] = time.monotonic() - hosts.SILENT_ERROR_S
+    large.coordinator.questions.health.silent["h-59"] = time.monotonic() - hosts.SILENT_ERROR_S
     assert await large.found(NO_HOSTS, thorough=True) == silent
     assert await large.found(HostQuery(names=("h-1",))) == silent
-    checks = large.coordinator.health_checks
+    checks = large.coordinator.questions.health
     checks.answer("h-59", next(iter(checks.pending("h-59"))), HostHealth())
     assert await large.found(HostQuery(names=("h-1",))) == []
 
@@ -254,7 +254,7 @@ async def test_a_host_that_was_asked_as_the_time_ran_out_is_not_slow(
 ) -> None:
     monkeypatch.setattr(hosts, "AT_ONCE", 2)
     monkeypatch.setattr(hosts, "FAIR_SHARE", 0.67)
-    large.slow, checks = {*large.names}, large.coordinator.health_checks
+    large.slow, checks = {*large.names}, large.coordinator.questions.health
     asking = asyncio.create_task(hosts.ask(large.coordinator, large.names, hosts.Timeouts(total_s=6.0)))
     await asyncio.wait({asking}, timeout=4.0)
     checks.answer("h-1", next(iter(checks.pending("h-1"))), HostHealth())

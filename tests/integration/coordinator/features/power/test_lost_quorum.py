@@ -21,6 +21,7 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.features.power import lost_quorum
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.replication.replica import Replica, move
 
@@ -35,7 +36,7 @@ def replica_of_cp1(directory: Path, enabled: bool = True, **cp3: Any) -> Iterato
     """Write the state and the configuration of a follower. Yield the BMCs of cp2 and cp3."""
     with contextlib.ExitStack() as stack:
         bmcs = []
-        with contextlib.closing(Coordinator(directory)) as coordinator:
+        with contextlib.closing(Coordinator(directory, features=FEATURES)) as coordinator:
             coordinator.pki.ensure_fleet_ca()
             coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2", fencing=Fencing(enabled)), "cp1"))
             for number in (1, 2, 3):

@@ -19,7 +19,6 @@ from kubefort.model.power import Bmc, PowerReading
 from kubefort.model.power_record import Fence, FenceArguments, PowerAction, PowerArguments, PowerRecord
 from kubefort.system import reachability
 from kubefort.v1.control_pb2 import GetPowerRequest
-from kubefort_coordinator import main
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
@@ -30,6 +29,7 @@ from kubefort_coordinator.core.state.records import Settings
 from kubefort_coordinator.features.power import fence, returned_hosts
 from kubefort_coordinator.features.power import guards as power_guards
 from kubefort_coordinator.features.power import operation as power
+from kubefort_coordinator.features.power.lost_quorum import local_power
 from msgspec.structs import replace
 
 from tests.lab.artifacts import CURRENT
@@ -163,7 +163,7 @@ async def test_off_and_on_need_no_api_and_a_second_run_changes_nothing(rack: Rac
     assert (await rack.running.start("node-power", PowerArguments("w-1", "off"), dry_run=True)).warnings
     assert [await rack.power("off"), await rack.power("off"), bmc.on] == ["succeeded", "unchanged", False]
     assert rack.record().off_by.startswith("operator/")
-    assert host_health.healthy(rack.coordinator, "w-1")  # although its connection has not timed out yet
+    assert host_health.health_blocker(rack.coordinator, "w-1")  # although its connection has not timed out yet
     async with rack.running.world.control() as stub:
         answer = await stub.GetPower(GetPowerRequest(name="w-1"))
     assert document.decode(answer.reading, PowerReading, "reading").host_state == "off"
@@ -181,11 +181,11 @@ async def test_without_a_leader_a_copy_of_the_state_powers_a_host_on(rack: Rack)
     bmc, directory = rack.bmc(), rack.coordinator.directory
     bmc.set_power(False)
     power.save(rack.coordinator, "w-1", fence=Fence())
-    assert (await main.local_power(directory, "w-1", on=False, force=False)).host_state == "off"
+    assert (await local_power(directory, "w-1", on=False, force=False)).host_state == "off"
     with pytest.raises(Refused):
-        await main.local_power(directory, "w-1", on=True, force=False)
+        await local_power(directory, "w-1", on=True, force=False)
     assert not bmc.on
-    assert ((await main.local_power(directory, "w-1", on=True, force=True)).state, bmc.on) == ("off", True)
+    assert ((await local_power(directory, "w-1", on=True, force=True)).state, bmc.on) == ("off", True)
 
 
 @pytest.mark.slow

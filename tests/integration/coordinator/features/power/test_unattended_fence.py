@@ -11,6 +11,7 @@ from kubefort.system import reachability
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE
 from kubefort_coordinator.features.host_failure import witnesses
+from kubefort_coordinator.features.power.memory import PowerMemory
 from msgspec.structs import replace
 
 from tests.lab.artifacts import CURRENT
@@ -50,4 +51,4 @@ async def test_a_frozen_worker_is_fenced(running: Running, tmp_path: Path, monke
             state = await running.end(coordinator.records.operations()[-1].state.id)
             assert (state.status, state.requested_by, bmc.requests()) == ("succeeded", "scheduler", ["off", "on"])
         assert out_of_service.taint_of(await api.get("Node", "w-1") or {})
-        assert (await api.list("Pod"), int(coordinator.absences["w-1"].renewed)) == ([], 1767323045)
+        assert (await api.list("Pod"), int(coordinator.memory(PowerMemory).absences["w-1"].renewed)) == ([], 1767323045)

@@ -14,6 +14,7 @@ from kubefort.model.power_record import Fence, PowerRecord
 from kubefort.model.power_refusal import Refusal
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.features.power import view as power_view
+from kubefort_coordinator.features.power.memory import PowerMemory
 from msgspec.structs import replace
 
 from tests.support.bmc import UUID, running_bmc
@@ -68,13 +69,13 @@ async def test_each_known_cause_replaces_unreachable(running: Running) -> None:
         (PowerRecord(fence=Fence(), held_off=True), off, "HeldOff", Reason.HOST_HELD_OFF),
     ):
         coordinator.publisher.update_host("w-1", bmc=NOWHERE, power=record)
-        coordinator.power_readings["w-1"] = NOWHERE, reading
+        coordinator.memory(PowerMemory).readings["w-1"] = NOWHERE, reading
         found, problems = await shown(running)
         assert found == state
         assert reason is None or "w-1" in problems[reason].command
 
     coordinator.publisher.update_host("w-1", power=PowerRecord())
-    coordinator.fence_refusals["w-1"] = Refusal("TooManyMissing", "why", "what to run")
+    coordinator.memory(PowerMemory).fence_refusals["w-1"] = Refusal("TooManyMissing", "why", "what to run")
     found, problems = await shown(running)
     refusal = problems[Reason.HOST_NOT_FENCED]
     assert (found, refusal.subject, refusal.detail, refusal.command) == ("Off", "TooManyMissing", "why", "what to run")
@@ -93,9 +94,9 @@ async def test_only_a_missing_host_is_polled_and_a_failed_login_is_not_repeated(
     await disconnect(running)
     now = coordinator.clock()
     coordinator.clock = lambda: now + 100
-    coordinator.power_readings["w-1"] = NOWHERE, PowerReading(failure="unreachable", time=now)
+    coordinator.memory(PowerMemory).readings["w-1"] = NOWHERE, PowerReading(failure="unreachable", time=now)
     assert [host.name for host in power_view.due(coordinator)] == ["w-1"]
-    coordinator.power_readings["w-1"] = NOWHERE, PowerReading(failure="login", time=now)
+    coordinator.memory(PowerMemory).readings["w-1"] = NOWHERE, PowerReading(failure="login", time=now)
     assert power_view.due(coordinator) == []
 
 
@@ -110,7 +111,7 @@ async def test_a_host_whose_power_is_cut_is_shown_as_off(
         bmc.set_power(False)
         running.world.start_controller("power-readings")
         await disconnect(running)
-        await running.world.until(lambda: "w-1" in coordinator.power_readings)
+        await running.world.until(lambda: "w-1" in coordinator.memory(PowerMemory).readings)
         assert ((await shown(running))[0], bmc.requests()) == ("Off", [])
 
 
@@ -135,8 +136,11 @@ async def test_doctor_accepts_a_missing_uuid_that_is_not_required(running: Runni
     coordinator = running.world.coordinator
     for name, required in (("w-1", True), ("w-2", False)):
         coordinator.publisher.update_host(name, bmc=(bmc := replace(NOWHERE, require_uuid=required)))
-        coordinator.power_readings[name] = bmc, PowerReading("on", time=coordinator.clock(), trusted=not required)
-    problems = await power_view.BmcCheck(coordinator).problems({"w-1", "w-2"})
+        coordinator.memory(PowerMemory).readings[name] = (
+            bmc,
+            PowerReading("on", time=coordinator.clock(), trusted=not required),
+        )
+    problems = await power_view.BmcCheck().problems(coordinator, {"w-1", "w-2"})
     assert [(each.reason, each.hosts) for each in problems] == [(Reason.BMC_UNVERIFIED, ("w-1",))]
 
 
@@ -146,10 +150,10 @@ async def test_doctor_repeats_no_refused_login_and_only_warns_of_a_timeout(runni
     refused = PowerReading(failure="login", time=coordinator.clock() - 600)
     for name, reading in (("w-1", refused), ("w-2", PowerReading(failure="timeout", time=coordinator.clock()))):
         coordinator.publisher.update_host(name, bmc=NOWHERE)
-        coordinator.power_readings[name] = NOWHERE, reading
-    problems = await power_view.BmcCheck(coordinator).problems({"w-1", "w-2"})
+        coordinator.memory(PowerMemory).readings[name] = NOWHERE, reading
+    problems = await power_view.BmcCheck().problems(coordinator, {"w-1", "w-2"})
     assert {each.hosts: each.severity for each in problems} == {("w-1",): "error", ("w-2",): "warning"}
-    assert coordinator.power_readings["w-1"][1] is refused
+    assert coordinator.memory(PowerMemory).readings["w-1"][1] is refused
 
 
 async def test_doctor_reports_the_bmcs_that_it_had_no_time_for(
@@ -159,7 +163,7 @@ async def test_doctor_reports_the_bmcs_that_it_had_no_time_for(
     coordinator = running.world.coordinator
     monkeypatch.setattr(power_view, "CHECK_S", 0.05)
     coordinator.publisher.update_host("w-1", bmc=NOWHERE)
-    async with coordinator.bmc_locks["127.0.0.1", 1]:
+    async with coordinator.memory(PowerMemory).locks["127.0.0.1", 1]:
         _, problems = await shown(running, doctor=True)
     assert problems[Reason.BMC_NOT_CHECKED].hosts == ("w-1",)
     assert Reason.COORDINATOR_NOT_POWERED not in problems

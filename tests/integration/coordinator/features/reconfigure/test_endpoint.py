@@ -19,12 +19,13 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import BgpSession, BgpStatus, Check, Facts, NodeStatus
 from kubefort_coordinator.core.api import claims
 from kubefort_coordinator.core.engine import planner
-from kubefort_coordinator.core.operations.registry import PLANNERS
 from kubefort_coordinator.core.state.records import ClusterRecord
 from kubefort_coordinator.features.addons import content
+from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.reconfigure import load_balancer
 
 from tests.support.coordinator.crash_injection import Killer, live_through
+from tests.support.coordinator.kinds import PLANNERS
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
 from tests.support.vip.status import serving
 
@@ -205,7 +206,7 @@ async def test_an_add_on_with_the_api_address_follows_before_the_old_one_is_rele
     coordinator, addons = site.running.world.coordinator, (Addon("network", ("a",)), Addon("web", ("b",)))
     coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(site.record.cluster, addons=addons))
     uses = msgspec.structs.replace(content.record_of(coordinator, addons[0]), variables={API_HOST: FIRST})
-    coordinator.records.put_addon(uses)
+    ADDON_TABLE.put(coordinator.records, uses)
     arguments = LoadBalancerArguments("none", "none", vip=VirtualIP(A))
     names = [getattr(each, "addon", each.name) for each in load_balancer.phases(arguments, coordinator)]
     assert names.index("switch-endpoint") < names.index("network") < names.index("stop-old-endpoint")

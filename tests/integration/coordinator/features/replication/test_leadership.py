@@ -46,10 +46,13 @@ from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records import Records, Settings
 from kubefort_coordinator.core.state.store import Store, migrations
 from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication import election, keyspace, leadership, replicas, store_phases
 from kubefort_coordinator.features.replication.etcd_store import PREFIX
 from kubefort_coordinator.features.replication.leadership import LeaderElection
+from kubefort_coordinator.features.replication.memory import Switch
 from kubefort_coordinator.features.replication.replica import Replica
 from kubefort_coordinator.features.restore import etcd as restore
 from kubefort_coordinator.main import list_snapshots
@@ -94,7 +97,9 @@ class Replicated:
 
     def _make(self, store: Store | None) -> Coordinator:
         world = self.world
-        made = Coordinator(self.state, store, enrolment_port=world.enrolment_port, fleet_port=world.fleet_port)
+        made = Coordinator(
+            self.state, store, enrolment_port=world.enrolment_port, fleet_port=world.fleet_port, features=FEATURES
+        )
         world.patch(made)
         world.coordinator = made
         return made
@@ -138,7 +143,7 @@ class Replicated:
             if states[-1].status != "running":
                 return states[-1]
             # Unlike a process that is killed, a task that is cancelled while it stops would keep its ports.
-            if restarts and not coordinator.moves.is_set():
+            if restarts and not coordinator.memory(Switch).moves.is_set():
                 await self.stop()
                 self.start()
 
@@ -193,7 +198,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
             yield result
             reports.cancel()
             await result.stop()
-            running.world.coordinator = Coordinator(tmp_path / "unused")  # `serving` closes it
+            running.world.coordinator = Coordinator(tmp_path / "unused", features=FEATURES)  # `serving` closes it
 
 
 def release(directory: Path, version: str) -> str:
@@ -214,7 +219,7 @@ async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_mat
     )
     coordinator = await cluster.connected()
     assert (state.status, bool(state.phases[-1].warnings), coordinator.store_kind) == ("succeeded", True, "sqlite")
-    await cluster.wait(lambda each: each.store_wait == f"cp-2 to run Kubefort {kubefort.__version__}")
+    await cluster.wait(lambda each: each.memory(Switch).wait == f"cp-2 to run Kubefort {kubefort.__version__}")
 
     state = await cluster.perform("self-upgrade", SelfUpgradeArguments(kubefort.__version__), restarts=True)
     assert (state.error, cluster.world.coordinator.store_kind) == ("", "etcd")
@@ -244,7 +249,7 @@ async def test_rolled_back_self_upgrade_continues_from_the_state_before_its_migr
         patch.setattr(migrations, "MIGRATIONS", newer)
         for function in (migrations.migrate, migrations.require_supported):
             patch.setattr(function, "__defaults__", (newer,))
-        Coordinator(cluster.state).close()
+        Coordinator(cluster.state, features=FEATURES).close()
     upgrade = own.specs[-1].self_upgrade
     assert upgrade is not None
     files.write(cluster.state.parent / paths.self_upgrade(upgrade.id).name / "state", "returning")
@@ -331,7 +336,7 @@ async def test_a_snapshot_keeps_its_file_until_etcd_has_its_deletion(cluster: Re
     try:
         deletion = asyncio.create_task(snapshots.delete(coordinator, "a"))
         await asyncio.wait({deletion}, timeout=0.5)
-        assert (coordinator.records.snapshots(), file.exists()) == ([], True)
+        assert (SNAPSHOT_TABLE.all(coordinator.records), file.exists()) == ([], True)
     finally:
         os.kill(process.pid, signal.SIGCONT)
     assert (await deletion, file.exists()) == (True, False)
@@ -398,9 +403,9 @@ async def test_takeover_without_quorum_has_the_last_revocation_and_waits_for_all
     coordinator = await cluster.connected(3)
     assert (coordinator.store_kind, coordinator.records.require_cluster().store_epoch) == ("sqlite", 0)
     assert token not in [each.id for each in coordinator.records.tokens()]
-    await cluster.wait(lambda each: each.store_wait == "the agent on cp-3 to connect")
+    await cluster.wait(lambda each: each.memory(Switch).wait == "the agent on cp-3 to connect")
     assert (await cluster.perform("store", StoreArguments("sqlite"))).error == ""
-    await cluster.wait(lambda each: not each.store_wait)
+    await cluster.wait(lambda each: not each.memory(Switch).wait)
 
 
 async def test_automatic_store_waits_for_disk_space_and_needs_no_operation(
@@ -413,7 +418,9 @@ async def test_automatic_store_waits_for_disk_space_and_needs_no_operation(
     for setting in ("sqlite", "auto"):
         await cluster.connected()
         assert (await cluster.perform("store", StoreArguments(setting))).error == ""
-    coordinator = await cluster.wait(lambda each: each.store_wait.startswith("5 MiB more free disk space on cp-3"))
+    coordinator = await cluster.wait(
+        lambda each: each.memory(Switch).wait.startswith("5 MiB more free disk space on cp-3")
+    )
     operations = len(coordinator.records.operations())
     assert coordinator.records.require_cluster().store_epoch == 0
     cluster.world.host_named("cp-3").health = HostHealth(spare_bytes=1 << 30)
@@ -464,7 +471,7 @@ async def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(
     cluster.start()
     coordinator = await cluster.wait(lambda each: each.shutdown.state and each.shutdown.state.status == "succeeded")
     assert all([each.step for each in host.orders] == [*STEPS[2:]] for host in cluster.world.hosts)
-    assert not coordinator.records.snapshots()
+    assert not SNAPSHOT_TABLE.all(coordinator.records)
 
     attempts, power_ons = list[Replica](), list[object]()
 

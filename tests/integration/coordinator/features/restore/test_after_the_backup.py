@@ -116,7 +116,7 @@ async def test_force_sync_learns_the_key_of_a_host_that_connects_after_the_confi
     other = world.coordinator.pki.secret("version-2/encryption-config")
     for host in world.hosts:
         host.start()
-    await world.until(lambda: all(world.coordinator.fencing.diverged_fields(name) for name in NAMES))
+    await world.until(lambda: all(world.coordinator.terms.diverged_fields(name) for name in NAMES))
     with pytest.raises(grpc.aio.AioRpcError, match="force-sync cp-1"):
         await rotate(backed_up, ("encryption",))
     await run(backed_up, "force-sync", ForceSyncArguments("cp-1"))
@@ -216,5 +216,5 @@ async def test_hosts_that_joined_after_the_backup_are_added_again_without_being_
 async def test_a_real_agent_sends_only_the_secrets_that_it_is_asked_for(world: World, agent: Path) -> None:
     for name in ("pki/sa.key", "pki/ca.key"):
         files.write(agent / "var/lib/kubefort/secrets" / name, f"content of {name}")
-    answer = await world.coordinator.key_requests.ask("cp-1", ("pki/sa.key", "../identity/tls.key"), LONG)
+    answer = await world.coordinator.questions.keys.ask("cp-1", ("pki/sa.key", "../identity/tls.key"), LONG)
     assert answer == [("pki/sa.key", b"content of pki/sa.key")]

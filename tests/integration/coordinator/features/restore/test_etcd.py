@@ -18,10 +18,11 @@ from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.spec import EtcdMembership, EtcdRestore, NodeSpec
 from kubefort.model.status import NodeStatus, Pending
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator.core.api.control import Control
+from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.restore import etcd as etcd_restore
 from kubefort_coordinator.features.restore import etcd as restore
@@ -106,7 +107,7 @@ async def test_restore_runs_on_the_surviving_hosts(
     survivor = next(host for host in running.world.hosts if host.name == "cp-2")
     memberships = [spec.etcd for spec in survivor.specs if spec.stage == "node"]
     began = memberships.index(None)
-    wanted = EtcdRestore(records.require_snapshot("good").data if snapshot else None)
+    wanted = EtcdRestore(require_snapshot(records, "good").data if snapshot else None)
     assert next(each.restore for each in memberships[began + 1 :] if each) == wanted
     last = memberships[-1]
     assert last is not None
@@ -179,7 +180,7 @@ async def test_only_the_restoring_host_can_fetch_the_decrypted_data(running: Run
     await running.bootstrap()
     await running.end((await running.start("etcd-snapshot", SnapshotArguments("good"))).id)
     coordinator = running.world.coordinator
-    record = coordinator.records.require_snapshot("good")
+    record = require_snapshot(coordinator.records, "good")
 
     async def fetch(name: str, sha256: str) -> bytes:
         host = next(host for host in running.world.hosts if host.name == name)
@@ -236,10 +237,10 @@ async def test_a_snapshot_whose_file_is_gone_is_restored_after_its_import(
     """A restored coordinator has the records of its snapshots, but not their files."""
     await lose_majority(running)
     coordinator, file = running.world.coordinator, tmp_path / file_name
-    shutil.move(snapshots.path(coordinator, coordinator.records.require_snapshot("good")), file)
+    shutil.move(snapshots.path(coordinator, require_snapshot(coordinator.records, "good")), file)
 
     def listed() -> list[tuple[str, bool]]:
-        overview = Control(coordinator, running.world.server.runner).overview()
+        overview = Overviews(coordinator, running.world.server.runner).overview()
         return [(each.name, each.verified > 0) for each in overview.snapshots]
 
     assert listed() == [("good", False)]
@@ -324,8 +325,8 @@ async def test_a_resumed_restore_does_not_replace_an_etcd_that_has_recovered(
 async def test_a_restore_accounts_for_what_happened_after_the_snapshot(running: Running) -> None:
     await lose_majority(running)
     coordinator = running.world.coordinator
-    saved = replace(coordinator.records.require_snapshot("good"), encryption_keys=("secretbox:key3",), cas=("old",))
-    coordinator.records.put_snapshot(saved)
+    saved = replace(require_snapshot(coordinator.records, "good"), encryption_keys=("secretbox:key3",), cas=("old",))
+    SNAPSHOT_TABLE.put(coordinator.records, saved)
     coordinator.pki.ensure_key("encryption", 2, "ECDSA-P256")
     cluster = replace(coordinator.records.require_cluster().cluster, encryption_at_rest=True)
     coordinator.publisher.update_cluster(
@@ -335,7 +336,9 @@ async def test_a_restore_accounts_for_what_happened_after_the_snapshot(running: 
         coordinator.publisher.update_cluster(unconfirmed=unconfirmed)
         with pytest.raises(grpc.aio.AioRpcError, match=message):
             await perform(running)
-    coordinator.records.put_snapshot(replace(saved, encryption_keys=(*coordinator.pki.encryption_key_names((1,)),)))
+    SNAPSHOT_TABLE.put(
+        coordinator.records, replace(saved, encryption_keys=(*coordinator.pki.encryption_key_names((1,)),))
+    )
     api: Any = coordinator.kubernetes()
     api.listed.append({"kind": "Secret", "metadata": {"name": "password", "namespace": "default"}})
     api.nodes["w-1"]["spec"]["unschedulable"] = True

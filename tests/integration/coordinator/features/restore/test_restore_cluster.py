@@ -19,17 +19,18 @@ from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.daemon import scheduler
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES
 from kubefort_coordinator.core.state.records.documents import RebootState
 from kubefort_coordinator.core.util import disk_space, encryption
-from kubefort_coordinator.features.backups import backup, backup_coverage, backup_file, snapshots
+from kubefort_coordinator.features.backups import backup, backup_coverage, backup_file, schedule, snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.backups.s3 import Bucket
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.servers import s3
 
@@ -123,8 +124,8 @@ async def test_a_worker_that_changed_later_is_reverted_unless_it_has_newer_keys(
     worker.start()
     coordinator = cluster.world.coordinator
     await cluster.world.until(lambda: coordinator.sessions.session("w-1").connections > 0)
-    assert coordinator.fencing.may_send_spec("w-1") != rotated
-    assert ("key_versions" in coordinator.fencing.diverged_fields("w-1")) == rotated
+    assert coordinator.terms.may_send_spec("w-1") != rotated
+    assert ("key_versions" in coordinator.terms.diverged_fields("w-1")) == rotated
 
 
 async def test_a_host_with_a_lost_name_gets_its_bgp_peer_and_password(cluster: Running) -> None:
@@ -154,7 +155,7 @@ async def test_another_network_needs_new_addresses(cluster: Running) -> None:
     plan = await prepare(cluster, vip="198.51.100.100", **new)
     assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ("w-1",))
     setup(cluster.world.directory / "prepared", "198.51.100.9", None, None)
-    records = Coordinator(cluster.world.directory / "prepared").records
+    records = Coordinator(cluster.world.directory / "prepared", features=FEATURES).records
     assert (records.require_host("w-1").left_behind, records.settings().moved) == (True, True)
     with pytest.raises(Refused, match="virtual IP"):
         await prepare(cluster, address="192.0.2.100")
@@ -178,7 +179,7 @@ async def test_the_bundle_must_have_the_version_and_another_build_pauses_the_wor
     manifest = bundle(tmp_path / "rebuilt") / "manifest.json"
     manifest.write_text(manifest.read_text().replace("pause:v1.36.2", "pause:other"))
     await prepare(cluster, bundles=(str(manifest.parent),))
-    assert Coordinator(cluster.world.directory / "prepared").hosts.is_paused("w-1")
+    assert Coordinator(cluster.world.directory / "prepared", features=FEATURES).hosts.is_paused("w-1")
 
 
 @pytest.mark.parametrize("damage", ["cut", "flipped", "swapped"])
@@ -217,7 +218,7 @@ async def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup
     publisher.update_host("w-1", reboot=reboot, containerd="2.2.0")
     await back_up(cluster)
     assert (await prepare(cluster)).workers == ("w-1",)
-    spec = Coordinator(cluster.world.directory / "prepared").publisher.spec("w-1")
+    spec = Coordinator(cluster.world.directory / "prepared", features=FEATURES).publisher.spec("w-1")
     assert (spec.reboot, spec.containerd) == (None, "")
 
 
@@ -252,7 +253,7 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
 ) -> None:
     async def save() -> str:
         assert (await cluster.end((await cluster.start("etcd-snapshot", SnapshotArguments())).id)).error == ""
-        return coordinator.records.snapshots()[-1].artifact.name
+        return SNAPSHOT_TABLE.all(coordinator.records)[-1].artifact.name
 
     coordinator = cluster.world.coordinator
     (coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
@@ -262,7 +263,7 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         where = {"source": "s3://backups/prod", "s3_endpoint": store.endpoint}
         change(cluster, etcd_snapshots=EtcdSnapshots(s3=store))
         await save()
-        assert not scheduler.backup_due(coordinator)
+        assert not schedule.backup_due(coordinator)
         with pytest.raises(InvalidInput, match=r"s3://backups/prod/.* contains no coordinator state"):
             await prepare(cluster, **where)
 
@@ -271,11 +272,11 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         await cluster.end(
             (await cluster.start("configure", ConfigureArguments(fields={"etcd_snapshots": settings}))).id
         )
-        assert scheduler.backup_due(coordinator)
+        assert schedule.backup_due(coordinator)
         older = await save()
-        assert (scheduler.backup_due(coordinator), coordinator.records.snapshots()[-1].backup) == (False, True)
+        assert (schedule.backup_due(coordinator), SNAPSHOT_TABLE.all(coordinator.records)[-1].backup) == (False, True)
         await cluster.end((await cluster.join("w-2", "worker"))[1])
-        assert scheduler.backup_due(coordinator)
+        assert schedule.backup_due(coordinator)
         newest = await save()
         last = backup_coverage.last_backup(coordinator.directory, coordinator.records)
         assert last is not None

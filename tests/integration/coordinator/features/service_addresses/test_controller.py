@@ -15,9 +15,10 @@ from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, ServiceLoadBa
 from kubefort.model.versions import NO_BALANCERS
 from kubefort_coordinator.core.clients.kubernetes import watch
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.paths import SERVICE_NAME
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.service_addresses import controller as service_addresses
-from kubefort_coordinator.features.service_addresses.client import SERVICE_NAME
+from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
 from tests.lab.artifacts import CURRENT
 from tests.support.coordinator.services import NODES, POOL, candidates, set_pool, with_pool
@@ -136,7 +137,7 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
             holder = candidates(coordinator, "default/web")[0]
             await api.client.patch_node(holder, {"spec": {"unschedulable": True}})
             await until(lambda: holder not in candidates(coordinator, "default/web"))
-            assert not coordinator.services.error
+            assert not coordinator.memory(ServiceProgress).error
             set_pool(coordinator, ServiceLoadBalancer(POOL.addresses, node_grace_seconds=1))
             holder = candidates(coordinator, "default/web")[0]
             unknown = {"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
@@ -155,7 +156,7 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
         before = [(each.address, each.service, each.candidates) for each in coordinator.records.service_addresses()]
         client.servers = (down, down)
         async with controller(coordinator):
-            await until(lambda: coordinator.services.error)
+            await until(lambda: coordinator.memory(ServiceProgress).error)
             assert [(e.address, e.service, e.candidates) for e in coordinator.records.service_addresses()] == before
             client.servers = (down, server.url)
             set_pool(coordinator, ServiceLoadBalancer(("192.0.2.200",)))

@@ -22,8 +22,8 @@ from kubefort.model.status import NodeStatus
 from kubefort.pki.identity import Identity
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.core.daemon import server
 from kubefort_coordinator.features.backups import retention, snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.shutdown import sequence as shutdown
 
 from tests.support.coordinator.operators import add_operator, audit, status_of
@@ -92,7 +92,9 @@ async def test_a_snapshot_comes_first_and_no_host_is_ahead_of_the_slowest(
     await site.world.delivered()
     done = site.begin()
     await site.reaches(2, "cp-2")
-    assert [retention.series_of(each.name) for each in coordinator.records.snapshots()] == [retention.BEFORE_SHUTDOWN]
+    assert [retention.series_of(each.name) for each in SNAPSHOT_TABLE.all(coordinator.records)] == [
+        retention.BEFORE_SHUTDOWN
+    ]
     assert all(steps == ["prepare", "applications"] for steps in site.steps().values())
 
     await slow.stop()  # its agent restarts, and is told again
@@ -203,8 +205,8 @@ async def test_no_controller_acts_during_a_shutdown(world: World, monkeypatch: p
         finally:
             acting.remove(name)
 
-    for name in server.CONTROLLERS:
-        monkeypatch.setitem(server.CONTROLLERS, name, partial(act, name))
+    for name in world.server.controllers:
+        monkeypatch.setitem(world.server.controllers, name, partial(act, name))
         world.server.start_controller(name)
     await world.until(lambda: acting >= {"power", "scheduler"})
     await within(LONG, action.shut_down(config_for(world, world.operator), DEADLINE_S, "json"))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import msgspec
@@ -11,24 +12,30 @@ from kubefort.model.operation import OperationState
 from kubefort.model.status import Facts
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.permissions import OPERATOR_TYPES, role_for_operation, role_for_request
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, PLANNERS
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord, OperationRecord, Records, Settings, TokenRecord
-from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.registry import FEATURES
+
+from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
 
 TRUSTED = "example.com.node-restriction.kubernetes.io/pci"
 
 
 @pytest.fixture(scope="module")
-def records(tmp_path_factory: pytest.TempPathFactory) -> Any:
-    directory: Path = tmp_path_factory.mktemp("permissions")
-    records, facts = Records(SqliteStore(directory / "state.db")), Facts("", "", "")
+def coordinator(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Coordinator]:
+    with closing(Coordinator(tmp_path_factory.mktemp("permissions"), features=FEATURES)) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def records(coordinator: Coordinator) -> Records:
+    records, facts = coordinator.records, Facts("", "", "")
     records.put_settings(Settings("192.0.2.4"))
     records.put_host(HostRecord("cp", "control-plane", "192.0.2.1", facts, 0))
     records.put_host(HostRecord("w", "worker", "192.0.2.2", facts, 1))
     records.put_host(HostRecord("trusted", "worker", "192.0.2.3", facts, 2, labels={TRUSTED: "true"}))
     records.put_host(HostRecord("coordinator", "worker", "192.0.2.4", facts, 3))
-    yield records
-    records.store.close()
+    return records
 
 
 @pytest.mark.parametrize(
@@ -72,7 +79,7 @@ def test_table_names_only_existing_kinds_and_arguments() -> None:
         assert {*allowed.split()} <= {each.encode_name for each in msgspec.structs.fields(arguments)}
 
 
-def test_resuming_needs_the_role_for_the_whole_queue(records: Records) -> None:
+def test_resuming_needs_the_role_for_the_whole_queue(coordinator: Coordinator, records: Records) -> None:
     first = OperationState("restart-1", "restart", "", "paused", (), next="configure-2")
     second = OperationState("configure-2", "configure", "", "queued", (), after="restart-1", next="restart-3")
     third = OperationState("restart-3", "restart", "", "queued", (), after="configure-2")
@@ -80,22 +87,24 @@ def test_resuming_needs_the_role_for_the_whole_queue(records: Records) -> None:
         records.put_operation(OperationRecord(state, {}))
     for state in (first, third):
         request = control_pb2.ResumeOperationRequest(id=state.id)
-        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == "admin"
+        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, coordinator) == "admin"
 
 
-def test_resuming_an_aborted_part_of_a_queue_needs_the_role_for_its_start(records: Records) -> None:
+def test_resuming_an_aborted_part_of_a_queue_needs_the_role_for_its_start(
+    coordinator: Coordinator, records: Records
+) -> None:
     first = OperationState("configure-4", "configure", "", "aborted", (), next="restart-5")
     second = OperationState("restart-5", "restart", "", "aborted", (), after="configure-4")
     records.put_operation(OperationRecord(second, {}, deferred=True))
     request = control_pb2.ResumeOperationRequest(id=second.id)
     for state, role in ((first, "admin"), (msgspec.structs.replace(first, status="succeeded"), "operator")):
         records.put_operation(OperationRecord(state, {}))
-        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, records) == role
+        assert role_for_request("/kubefort.v1.ControlService/ResumeOperation", request, coordinator) == role
 
 
-def role_for(records: Records, request: Any) -> str:
+def role_for(coordinator: Coordinator, request: Any) -> str:
     method = f"/kubefort.v1.ControlService/{request.DESCRIPTOR.name.removesuffix('Request')}"
-    return role_for_request(method, request, records)
+    return role_for_request(method, request, coordinator)
 
 
 @pytest.mark.parametrize("host", ["w", "cp", "trusted", "coordinator"])
@@ -105,16 +114,18 @@ def test_reboot_needs_the_role_of_a_drain(records: Records, host: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["w", "trusted"])
-def test_ignoring_checks_and_deleting_a_token_need_the_role_for_their_host(records: Records, host: str) -> None:
+def test_ignoring_checks_and_deleting_a_token_need_the_role_for_their_host(
+    coordinator: Coordinator, records: Records, host: str
+) -> None:
     role = role_for_operation("join", {"host": host, "ignoredChecks": ["all"]}, records)
     records.put_operation(OperationRecord(OperationState("restart-6", "restart", "", "failed", ()), {}, (host,)))
-    assert role_for(records, control_pb2.ResumeOperationRequest(id="restart-6")) == "operator"
-    assert role_for(records, control_pb2.ResumeOperationRequest(id="restart-6", ignored_checks=["all"])) == role
+    assert role_for(coordinator, control_pb2.ResumeOperationRequest(id="restart-6")) == "operator"
+    assert role_for(coordinator, control_pb2.ResumeOperationRequest(id="restart-6", ignored_checks=["all"])) == role
     records.put_token(TokenRecord("abcdef", "", "worker", 1, 0.0, host=host))
-    assert role_for(records, control_pb2.DeleteTokenRequest(id="abcdef")) == role
+    assert role_for(coordinator, control_pb2.DeleteTokenRequest(id="abcdef")) == role
 
 
-def test_interrupting_an_operation_needs_the_role_to_abort_it(records: Records) -> None:
+def test_interrupting_an_operation_needs_the_role_to_abort_it(coordinator: Coordinator, records: Records) -> None:
     start = control_pb2.StartOperationRequest(kind="reset", arguments=b'{"host": "w"}')
     resume = control_pb2.ResumeOperationRequest(id="reset-7")
     records.put_operation(OperationRecord(OperationState("reset-7", "reset", "", "failed", ()), {"host": "w"}, ("w",)))
@@ -122,5 +133,5 @@ def test_interrupting_an_operation_needs_the_role_to_abort_it(records: Records) 
         running = OperationState("reset-8", "reset", "", "running", ())
         records.put_operation(OperationRecord(running, {**arguments}, ("w",)))
         requests = (control_pb2.AbortOperationRequest(id="reset-8"), start, resume)
-        assert {role_for(records, each) for each in requests} == {role}
+        assert {role_for(coordinator, each) for each in requests} == {role}
     records.delete_operation("reset-8")

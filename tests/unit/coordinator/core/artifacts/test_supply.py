@@ -25,8 +25,10 @@ from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, NodeUpgradeState, Settings, UpgradeRecord
 from kubefort_coordinator.features.component_upgrade import operation as component
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
 from kubefort_coordinator.features.self_upgrade.operation import AddPackages
+from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
@@ -43,7 +45,7 @@ def _no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
-    coordinator = Coordinator(tmp_path / "state")
+    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
     coordinator.bundles.add(bundle(tmp_path / "running"))
     coordinator.records.put_settings(Settings("192.0.2.0"))
     coordinator.records.put_cluster(ClusterRecord(Cluster(RUNNING), "cp", bootstrapped=True))
@@ -156,7 +158,7 @@ async def test_only_the_cluster_s_keys_count(coordinator: Coordinator, tmp_path:
 
 
 async def test_new_cluster_verifies_with_the_keys_of_init(tmp_path: Path) -> None:
-    coordinator, keys = Coordinator(tmp_path / "state"), (key_pair(tmp_path / "key"),)
+    coordinator, keys = Coordinator(tmp_path / "state", features=FEATURES), (key_pair(tmp_path / "key"),)
     source = bundle(tmp_path / "source")
     with pytest.raises(Refused):
         await bundle_admission.add(coordinator, source, keys)
@@ -171,7 +173,7 @@ async def test_new_cluster_verifies_with_the_keys_of_init(tmp_path: Path) -> Non
 async def test_what_was_stored_before_the_keys_is_not_rolled_out(coordinator: Coordinator, tmp_path: Path) -> None:
     source, packages = bundle(tmp_path / "source", OTHER), release(tmp_path / "release", "2.0")
     await bundle_admission.add(coordinator, source)
-    coordinator.packages.add(packages)
+    stored_packages(coordinator).add(packages)
     before = state(coordinator)
     key = trust(coordinator, tmp_path / "key")
     assert state(coordinator) == before
@@ -314,7 +316,7 @@ async def test_restored_coordinator_takes_the_bundle_that_hosts_run(coordinator:
 
     def restored() -> Coordinator:
         shutil.rmtree(tmp_path / "state/bundles")
-        return Coordinator(tmp_path / "state")
+        return Coordinator(tmp_path / "state", features=FEATURES)
 
     coordinator = restored()
     with pytest.raises(Refused):

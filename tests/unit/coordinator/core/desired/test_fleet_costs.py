@@ -23,6 +23,7 @@ from kubefort_coordinator.core.desired.render import render
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.fakes import bundle
 
@@ -37,7 +38,7 @@ def host(index: int) -> HostRecord:
 
 @contextlib.contextmanager
 def fleet(directory: Path, size: int) -> Iterator[Coordinator]:
-    with contextlib.closing(Coordinator(directory / str(size))) as coordinator:
+    with contextlib.closing(Coordinator(directory / str(size), features=FEATURES)) as coordinator:
         with coordinator.publisher.transaction():
             coordinator.records.put_cluster(ClusterRecord(CLUSTER, "h0", bootstrapped=True))
             for index in range(size):

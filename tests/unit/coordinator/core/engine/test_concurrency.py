@@ -1,22 +1,30 @@
-"""The runner follows the concurrency table for every pair of operations, and the documentation has the same table."""
+"""For every pair of operations, what they need leads the runner to do what the documentation's table says."""
 
 from __future__ import annotations
 
 import re
 from itertools import product
+from typing import Any
 
 import pytest
 from kubefort.errors import Refused
-from kubefort_coordinator.core.engine.concurrency import INTERRUPTIONS, TABLE
+from kubefort_coordinator.core.engine.operation import OperationType, interruption
 from kubefort_coordinator.core.engine.phase import Wait
-from kubefort_coordinator.core.operations.registry import GROUPS, OPERATION_TYPES, interruption
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.runner import Arguments, Bench
 from tests.support.paths import REPOSITORY
 
+PAGE = (REPOSITORY / "docs/reference/operation-concurrency.md").read_text()
+GROUPS: dict[str, list[OperationType[Any]]] = {}
+for kind in OPERATION_TYPES.values():
+    GROUPS.setdefault(kind.needs.name, []).append(kind)
 
-def test_table_has_a_value_for_every_pair() -> None:
-    assert INTERRUPTIONS.keys() == {*product(GROUPS, GROUPS)}
+
+def documented(running: str, new: str) -> list[str]:
+    """Return the one or two words of a cell of the page's table."""
+    rows = {cells[1]: cells for line in PAGE.splitlines() if len(cells := re.split(r" ?\| ?", line)) > len(GROUPS)}
+    return rows[running][rows["running / new"].index(new)].split(", ")
 
 
 @pytest.mark.parametrize("same_host", [True, False], ids=["same-host", "others"])
@@ -27,7 +35,7 @@ async def test_new_operation_follows_the_table(bench: Bench, running: str, new: 
     first = bench.runner.begin(older, Arguments(("a", "common"))).id
     await bench.until(lambda: bench.log == ["a"])
     arguments = Arguments(("common",) if same_host else ("b",))
-    word = INTERRUPTIONS[running, new][0 if same_host else 1]
+    word = documented(running, new)[0 if same_host else -1]
     if word == "refuse":
         with pytest.raises(Refused, match="is running") as caught:
             bench.runner.begin(newer, arguments)
@@ -47,14 +55,12 @@ async def test_new_operation_follows_the_table(bench: Bench, running: str, new: 
 
 
 def test_operation_of_an_unknown_kind_is_waited_for() -> None:
-    assert interruption("something", "join", same_host=False) == "queue"
+    assert interruption(OPERATION_TYPES, "something", "join", same_host=False) == "queue"
 
 
-def test_documentation_has_the_same_table_and_lists_every_kind() -> None:
-    text = (REPOSITORY / "docs/reference/operation-concurrency.md").read_text()
-    assert TABLE in text
-    explained = dict(re.findall(r"^- `([a-z]+)`: (.+)$", text.partition(TABLE)[2].partition("\n## ")[0], re.MULTILINE))
-    assert {group: re.findall(r"`([a-z-]+)`", words) for group, words in explained.items()} == {
-        group: [kind.name for kind in kinds] for group, kinds in GROUPS.items()
+def test_documentation_lists_every_kind_in_its_row() -> None:
+    explained = dict(re.findall(r"^- `([a-z]+)`: (.+)$", PAGE, re.MULTILINE))
+    assert {group: {*re.findall(r"`([a-z-]+)`", words)} for group, words in explained.items()} == {
+        group: {kind.name for kind in kinds} for group, kinds in GROUPS.items()
     }
-    assert {kind.name for kinds in GROUPS.values() for kind in kinds} == OPERATION_TYPES.keys()
+    assert all(kind.needs == kinds[0].needs for kinds in GROUPS.values() for kind in kinds)

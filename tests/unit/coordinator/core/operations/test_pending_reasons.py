@@ -16,13 +16,14 @@ from kubefort_coordinator.core.engine.phase import Done, Wait
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.adopt.operation import CompareHosts
 from kubefort_coordinator.features.component_upgrade.operation import UpgradeComponent
+from kubefort_coordinator.features.registry import FEATURES
 
 FACTS = Facts("w1", "m", "192.0.2.1")
 
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
-    with contextlib.closing(Coordinator(tmp_path)) as coordinator:
+    with contextlib.closing(Coordinator(tmp_path, features=FEATURES)) as coordinator:
         coordinator.records.put_settings(Settings("192.0.2.2"))
         coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
         coordinator.records.put_host(HostRecord("w1", "worker", "192.0.2.1", FACTS, 0, "node", containerd="2.1"))

@@ -18,9 +18,9 @@ from kubefort.model.operation import (
     RotateArguments,
     UpgradeArguments,
 )
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
 HOLDER_LAST = ("cp2", "cp3", "cp1")

@@ -1,4 +1,4 @@
-"""Test SQLite-specific behaviour. The store contract is in tests/integration/coordinator/features/replication/test_stores.py."""
+"""Test SQLite-specific behaviour. The integration test test_stores.py has the contract of all stores."""
 
 from __future__ import annotations
 

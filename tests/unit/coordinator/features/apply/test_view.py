@@ -22,7 +22,9 @@ from kubefort_coordinator.core.engine.planner import Steps
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.features.addons import content
+from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import planner, view
+from kubefort_coordinator.features.registry import FEATURES
 
 SECRET = "hunter2"
 KEY = """-----BEGIN PUBLIC KEY-----
@@ -197,7 +199,7 @@ KEYS = {each.name: each.encode_name for each in msgspec.structs.fields(Cluster)}
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
     (tmp_path / "state").mkdir()
-    found = Coordinator(tmp_path / "state")
+    found = Coordinator(tmp_path / "state", features=FEATURES)
     found.pki.ensure_fleet_ca()
     found.pki.ensure_cluster_keys("ECDSA-P256")
     yield found
@@ -230,7 +232,7 @@ def create(coordinator: Coordinator, **settings: Any) -> Cluster:
         coordinator.records.put_host(msgspec.structs.replace(host, joined=True, bmc=each.bmc, **own))
     for addon in cluster.all_addons:
         record = content.record_of(coordinator, addon)
-        coordinator.records.put_addon(msgspec.structs.replace(record, applied=content.digest(addon), ready=True))
+        ADDON_TABLE.put(coordinator.records, msgspec.structs.replace(record, applied=content.digest(addon), ready=True))
     return cluster
 
 
@@ -317,7 +319,7 @@ def test_an_edited_view_keeps_its_secrets_and_the_plan_hides_them(coordinator: C
 @pytest.mark.parametrize("key", ["components", "files", "registries", "proxy", "kubelet", "addons"])
 def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator, tmp_path: Path, key: str) -> None:
     (tmp_path / "other").mkdir()
-    other = Coordinator(tmp_path / "other")
+    other = Coordinator(tmp_path / "other", features=FEATURES)
     other.pki.ensure_cluster_keys("ECDSA-P256")
     create(other, **{key: SAMPLES[key]})
     foreign = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", key: view.of_cluster(other)[key]}

@@ -19,8 +19,9 @@ from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
 from kubefort_coordinator.core.state.store import migrations
 from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.addons.records import AddonRecord
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord
 from kubefort_coordinator.features.backups import backup, backup_file
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import restore_backup, setup
 
 KEY = encryption.new_key()
@@ -36,14 +37,14 @@ def fill(coordinator: Coordinator) -> None:
     coordinator.records.put_host(host)
     running = OperationState("reset-1", "reset", "Reset w1", "running", ())
     coordinator.records.put_operation(OperationRecord(running, {}))
-    coordinator.records.put_addon(AddonRecord("web"))
+    ADDON_TABLE.put(coordinator.records, AddonRecord("web"))
     coordinator.publisher.publish()
 
 
 @pytest.fixture
 def original(tmp_path: Path) -> Coordinator:
     setup(tmp_path / "original", "192.0.2.1", None, None)
-    coordinator = Coordinator(tmp_path / "original")
+    coordinator = Coordinator(tmp_path / "original", features=FEATURES)
     fill(coordinator)
     return coordinator
 
@@ -53,7 +54,7 @@ def restored(original: Coordinator, tmp_path: Path) -> Coordinator:
     """Return a coordinator that was restored from a backup on another host."""
     backup.write(original.directory, tmp_path / "file", PUBLIC)
     assert restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2") == original.pki.ca_cert_hash
-    return Coordinator(tmp_path / "next")
+    return Coordinator(tmp_path / "next", features=FEATURES)
 
 
 def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordinator, restored: Coordinator) -> None:
@@ -67,7 +68,7 @@ def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordin
 
 
 def test_restore_keeps_addons_from_being_reinstalled(restored: Coordinator) -> None:
-    assert [each.from_backup for each in restored.records.addons()] == [True]
+    assert [each.from_backup for each in ADDON_TABLE.all(restored.records)] == [True]
 
 
 def test_restore_aborts_running_operations(restored: Coordinator) -> None:
@@ -79,7 +80,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
     stop, found = threading.Event(), list[int]()
 
     def write() -> None:
-        own = Coordinator(original.directory)
+        own = Coordinator(original.directory, features=FEATURES)
         number = 0
         while not stop.is_set():
             number += 1
@@ -94,7 +95,7 @@ def test_backup_is_consistent_during_concurrent_writes(original: Coordinator) ->
         for round_ in range(5):
             directory = original.directory.with_name(f"copy{round_}")
             backup.restore(backup_file.contents(original.directory), directory, "192.0.2.2")
-            copy = Coordinator(directory)
+            copy = Coordinator(directory, features=FEATURES)
             found.append(len({each.key_hashes for each in copy.records.operators()}))
             copy.close()
     finally:
@@ -129,7 +130,7 @@ def test_an_interrupted_restore_leaves_no_state_that_could_start_unfenced(
         restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
     monkeypatch.undo()
     restore_backup(tmp_path / "next", tmp_path / "file", KEY, "192.0.2.2")
-    assert Coordinator(tmp_path / "next").records.is_unconfirmed()
+    assert Coordinator(tmp_path / "next", features=FEATURES).records.is_unconfirmed()
 
 
 def test_a_stolen_backup_reveals_no_later_key(original: Coordinator, restored: Coordinator, tmp_path: Path) -> None:
@@ -187,8 +188,8 @@ def held(coordinator: Coordinator, **changes: object) -> NodeSpec:
 def test_host_with_only_newer_snapshots_is_synced_and_keeps_them(restored: Coordinator) -> None:
     copies = (Artifact("snapshot", "s", "0" * 64, 1),)
     restored.publisher.publish()
-    restored.fencing.handshake("cp1", 0, 50, held(restored, generation=50, snapshots=copies, term=0))
-    assert restored.fencing.may_send_spec("cp1")
+    restored.terms.handshake("cp1", 0, 50, held(restored, generation=50, snapshots=copies, term=0))
+    assert restored.terms.may_send_spec("cp1")
     assert restored.publisher.spec("cp1").generation > 50
     assert restored.publisher.spec("cp1").snapshots == copies
 
@@ -200,24 +201,24 @@ def test_diverged_host_gets_no_spec_until_state_matches_or_sync_is_forced(
     restored.publisher.publish()
     newer = Cluster("v1.37.0")
     theirs = held(restored, generation=generation, cluster=newer, term=0)
-    restored.fencing.handshake("cp1", 0, generation, theirs)
-    assert not restored.fencing.may_send_spec("cp1")
+    restored.terms.handshake("cp1", 0, generation, theirs)
+    assert not restored.terms.may_send_spec("cp1")
     assert all(
         fact in restored.records.events()[-1][1].message for fact in ("(cluster)", "kfctl coordinator force-sync cp1")
     )
     restored.publisher.update_cluster(cluster=newer)
-    assert restored.fencing.may_send_spec("cp1"), "the coordinator state matches the host again"
+    assert restored.terms.may_send_spec("cp1"), "the coordinator state matches the host again"
 
-    restored.fencing.handshake("cp1", 0, generation, msgspec.structs.replace(theirs, cluster=Cluster("v1.38.0")))
-    restored.fencing.force_sync("cp1")
-    assert restored.fencing.may_send_spec("cp1")
+    restored.terms.handshake("cp1", 0, generation, msgspec.structs.replace(theirs, cluster=Cluster("v1.38.0")))
+    restored.terms.force_sync("cp1")
+    assert restored.terms.may_send_spec("cp1")
     assert restored.publisher.spec("cp1").generation > generation
 
 
 def test_superseded_coordinator_refuses_handshake(original: Coordinator, restored: Coordinator) -> None:
     restored.publisher.publish()
     with pytest.raises(Refused):
-        original.fencing.handshake("cp1", restored.publisher.spec("cp1").term, 3, restored.publisher.spec("cp1"))
+        original.terms.handshake("cp1", restored.publisher.spec("cp1").term, 3, restored.publisher.spec("cp1"))
 
 
 @pytest.fixture
@@ -233,7 +234,7 @@ def migrated(original: Coordinator, monkeypatch: pytest.MonkeyPatch) -> Path:
         for function in (migrations.migrate, migrations.require_supported):
             patch.setattr(function, "__defaults__", (newer,))
         for _ in range(2):  # the second start must not replace the copy
-            Coordinator(original.directory).close()
+            Coordinator(original.directory, features=FEATURES).close()
     return original.directory
 
 
@@ -241,7 +242,7 @@ def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration
     files.write(migrated.parent / "self-upgrade-7/state", "returning the coordinator did not confirm")
     for _ in range(2):
         backup.roll_back(migrated)
-    records = Coordinator(migrated).records
+    records = Coordinator(migrated, features=FEATURES).records
     assert (records.require_cluster().term > 0, records.is_unconfirmed()) == (True, True)
     assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
     assert b"the new format" in (migrated / backup_file.MIGRATED).read_bytes()
@@ -252,4 +253,4 @@ def test_any_other_downgrade_does_not_return_to_the_old_copy(migrated: Path, id:
     files.write(migrated.parent / f"self-upgrade-{id}/state", state)
     backup.roll_back(migrated)
     with pytest.raises(Refused, match="schema version"):
-        Coordinator(migrated)
+        Coordinator(migrated, features=FEATURES)

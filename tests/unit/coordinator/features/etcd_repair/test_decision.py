@@ -273,6 +273,6 @@ async def test_member_that_only_misses_the_coordinators_request_is_not_retired(c
 async def test_a_host_is_not_blamed_for_the_member_of_another(cluster: Cluster) -> None:
     """An automatic revert does not count the time in which the health check raises Unavailable."""
     cluster.coordinator.etcd = lambda *_: MutableEtcd()  # type: ignore[method-assign,assignment]
-    assert await host_health.etcd(cluster.coordinator, "cp2")
+    assert await host_health.etcd_blocker(cluster.coordinator, "cp2")
     with pytest.raises(Unavailable):
-        await host_health.etcd(cluster.coordinator, "cp1")
+        await host_health.etcd_blocker(cluster.coordinator, "cp1")

@@ -16,8 +16,10 @@ from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
 from kubefort.system import files
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import OperationRecord, ServicesRecord, SnapshotRecord
+from kubefort_coordinator.core.state.records import OperationRecord, ServicesRecord
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.metrics import collect, hosts
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
 
@@ -33,7 +35,7 @@ def coordinator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Coo
     monkeypatch.setattr(collect, "BATCH", 5)
     monkeypatch.setattr(collect, "_VERSIONS", hosts.Versions())
     setup(tmp_path / "state", "127.0.0.1", None, None)
-    made = Coordinator(tmp_path / "state")
+    made = Coordinator(tmp_path / "state", features=FEATURES)
     for name in cluster.populate(made, tmp_path / "bundles", HOSTS):
         made.sessions.connected(name)
         report(made, name)
@@ -120,8 +122,9 @@ async def test_operations_snapshots_and_backup(coordinator: Coordinator) -> None
     for name in ("s100", "s200"):  # the file of s300 is gone
         files.write(coordinator.directory / f"snapshots/{name}.tar", "")
     for created, verified in ((100, 101), (200, 0), (300, 301)):
-        coordinator.records.put_snapshot(
-            SnapshotRecord(f"s{created}", created, verified, 1, 1, 1, "", sha256="", data_size=1, data_sha256="")
+        SNAPSHOT_TABLE.put(
+            coordinator.records,
+            SnapshotRecord(f"s{created}", created, verified, 1, 1, 1, "", sha256="", data_size=1, data_sha256=""),
         )
     expected = {
         'operations{kind="drain",status="failed"}': 1,
@@ -169,7 +172,7 @@ async def test_errors_that_no_other_metric_shows(coordinator: Coordinator, monke
     report(coordinator, "w-0004", checks=failed)
     coordinator.sessions.disconnected("w-0004")
     coordinator.sessions.session("w-0005").refused = "another machine"
-    monkeypatch.setattr(coordinator.fencing, "diverged_fields", lambda name: ["spec"] if name == "w-0006" else [])
+    monkeypatch.setattr(coordinator.terms, "diverged_fields", lambda name: ["spec"] if name == "w-0006" else [])
     coordinator.sessions.forget("w-0007")
     coordinator.sessions.connected("w-0007")
     found = await scrape(coordinator)

@@ -23,14 +23,16 @@ from kubefort.system import reachability
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, OperationRecord, RebootState, Settings
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import controller, evidence, fence, returned_hosts
 from kubefort_coordinator.features.power import switch as power
+from kubefort_coordinator.features.power.memory import PowerMemory
 from kubefort_coordinator.features.reboot import operation as reboot
+from kubefort_coordinator.features.registry import FEATURES
 from msgspec.structs import replace
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.simulated_hosts import Etcd
 
 NAMES = ("cp1", "cp2", "cp3", "w1", "w2")
@@ -73,13 +75,15 @@ class Rack:
         self._serve("cp1")
 
     def _open(self) -> None:
-        self.coordinator = Coordinator(self.directory, clock=lambda: self.now, monotonic=lambda: self.now)
+        self.coordinator = Coordinator(
+            self.directory, clock=lambda: self.now, monotonic=lambda: self.now, features=FEATURES
+        )
         vars(self.coordinator).update(kubernetes=lambda *_: self, etcd=lambda *_: self.etcd)
 
     def _serve(self, leader: str) -> None:
         self.coordinator.records.put_settings(Settings(f"192.0.2.{NAMES.index(leader) + 1}"))
         self.coordinator.publisher.publish()
-        self.runner = Runner(self.coordinator, OPERATION_TYPES, interruption)
+        self.runner = Runner(self.coordinator, OPERATION_TYPES)
         self.controller = controller.Controller(self.coordinator, self.runner)
         for name in NAMES:
             if self.machines[name].life == "alive":
@@ -130,7 +134,7 @@ class Rack:
                     await asyncio.wait_for(self.runner._execute(each.id), 60)
 
     def refusal(self, name: str) -> str:
-        return self.coordinator.fence_refusals[name].reason
+        return self.coordinator.memory(PowerMemory).fence_refusals[name].reason
 
     def events(self, reason: str) -> list[str]:
         return [each.host for _, each in self.coordinator.records.events() if each.reason == reason]
@@ -337,7 +341,7 @@ async def test_nothing_is_asked_without_the_setting_or_about_a_host_whose_kubele
     rack.coordinator.publisher.update_cluster(cluster=replace(cluster, fencing=Fencing()))
     rack.fail("w2", on=False)
     await rack.wait(100)
-    assert (rack.calls, rack.coordinator.fence_refusals) == (0, {})
+    assert (rack.calls, rack.coordinator.memory(PowerMemory).fence_refusals) == (0, {})
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,11 @@ from kubefort.model.status import Condition, Facts, NodeStatus, Pending
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
 from kubefort_coordinator.features.self_upgrade import result as self_upgrade_status
 from kubefort_coordinator.features.self_upgrade.operation import InstallPackages
+from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 
 from tests.support.signing import release
 
@@ -35,14 +37,14 @@ def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: b
 
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[Coordinator]:
-    coordinator = Coordinator(tmp_path / "state")
+    coordinator = Coordinator(tmp_path / "state", features=FEATURES)
     coordinator.records.put_settings(Settings("192.0.2.2"))
     coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2"), "cp1", bootstrapped=True))
     for index, name in enumerate(HOSTS):
         host = HostRecord(name, "worker" if "w" in name else "control-plane", f"192.0.2.{index}", FACTS, index, "node")
         coordinator.records.put_host(msgspec.structs.replace(host, joined=True))
     for version in ("1.0", "2.0"):
-        coordinator.packages.add(release(tmp_path / version, version))
+        stored_packages(coordinator).add(release(tmp_path / version, version))
     coordinator.sessions.connected("w1")
     report(coordinator, "1.0")
     yield coordinator
@@ -57,7 +59,7 @@ def test_coordinator_is_always_upgraded_first(coordinator: Coordinator) -> None:
 
 
 def test_upgrade_requires_rollback_packages(coordinator: Coordinator) -> None:
-    coordinator.packages.prune({"2.0"})
+    stored_packages(coordinator).prune({"2.0"})
     with pytest.raises(Refused, match=r"no packages for Kubefort 1\.0"):
         self_upgrade.check(SelfUpgradeArguments("2.0", hosts=HOSTS), coordinator)
 
@@ -72,8 +74,8 @@ def test_upgrade_requires_a_package_for_every_architecture(coordinator: Coordina
 def test_corrupt_release_is_rejected(coordinator: Coordinator, tmp_path: Path) -> None:
     (release(tmp_path / "3.0", "3.0") / "kubefort_3.0_arm64.deb").write_text("other")
     with pytest.raises(InvalidInput, match="checksum"):
-        coordinator.packages.add(tmp_path / "3.0")
-    assert coordinator.packages.versions() == {"1.0", "2.0"}
+        stored_packages(coordinator).add(tmp_path / "3.0")
+    assert stored_packages(coordinator).versions() == {"1.0", "2.0"}
 
 
 async def test_rollback_stays_armed_until_the_new_agent_is_healthy(coordinator: Coordinator) -> None:

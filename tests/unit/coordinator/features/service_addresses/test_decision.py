@@ -15,22 +15,24 @@ from kubefort.model.health import Reason
 from kubefort.model.operation import ApplyArguments, DrainSettings, ServicePoolArguments, VipRotateKeyArguments
 from kubefort.model.overview import Overview
 from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort_coordinator.core.api.control import Control
+from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.desired.service_addresses import key_names
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.operations.registry import OPERATION_TYPES, interruption
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.state.records import Cordon
 from kubefort_coordinator.features.apply import planner
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.service_addresses import holders, keys
 from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service, endpoints_of
 from kubefort_coordinator.features.service_addresses.decision import decide
+from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
+from kubefort_coordinator.features.virtual_ip import schedule
 from msgspec.structs import replace
 
+from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.services import NODES, POOL, candidates, case, report, set_pool, with_pool
 
 WEB, ADDRESS = "shop/web", "192.0.2.200"
@@ -44,7 +46,7 @@ def run_pass(coordinator: Coordinator, later: float = 0.0) -> None:
 
 
 def overview(coordinator: Coordinator) -> Overview:
-    return Control(coordinator, Runner(coordinator, OPERATION_TYPES, interruption)).overview()
+    return Overviews(coordinator, Runner(coordinator, OPERATION_TYPES)).overview()
 
 
 @pytest.fixture
@@ -68,7 +70,7 @@ def test_only_candidates_get_the_address_and_the_key_without_a_new_generation(co
 
 def test_restarted_coordinator_publishes_the_same_specs(coordinator: Coordinator) -> None:
     before = [coordinator.publisher.spec(name) for name in NODES]
-    restarted = Coordinator(coordinator.directory)
+    restarted = Coordinator(coordinator.directory, features=FEATURES)
     restarted.publisher.publish()
     run_pass(restarted)
     assert [restarted.publisher.spec(name) for name in NODES] == before
@@ -105,7 +107,7 @@ def test_former_holder_shares_the_address_for_its_connections_until_it_is_draine
     for _ in range(2):
         decide(coordinator, {WEB: Service(WEB)}, states, {})
         report(coordinator, "w1")
-        coordinator.services.changed.clear()
+        coordinator.memory(ServiceProgress).changed.clear()
     (entry,) = coordinator.publisher.spec("w1").service_addresses
     assert entry.draining == (NODES["w1"],)
     coordinator.publisher.update_host("w1", cordon=Cordon())
@@ -140,7 +142,7 @@ def test_node_that_is_briefly_not_ready_changes_nothing(coordinator: Coordinator
     for later, names in ((1, ["w1"]), (GRACE - 1, ["w1"]), (1, []), (1, ["w1"]), (GRACE - 1, []), (GRACE, [])):
         holders_of_four(coordinator, later, *names)
         assert coordinator.records.service_addresses() == before
-    assert not coordinator.services.lapses
+    assert not coordinator.memory(ServiceProgress).lapses
 
 
 def test_node_that_stays_not_ready_loses_its_addresses_until_it_stays_ready(coordinator: Coordinator) -> None:
@@ -288,11 +290,11 @@ async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinato
 
 def test_rotation_is_not_scheduled_while_a_host_of_the_virtual_ip_is_down(coordinator: Coordinator) -> None:
     keys.mark_exposed(coordinator)
-    assert scheduler.rotation_due(coordinator)
+    assert schedule.rotation_due(coordinator)
     record = coordinator.records.require_cluster()
     coordinator.records.put_cluster(replace(record, cluster=replace(record.cluster, vip=VirtualIP("192.0.2.100"))))
     assert keys.rotation_due(coordinator, 1000.0)
-    assert not scheduler.rotation_due(coordinator)
+    assert not schedule.rotation_due(coordinator)
 
 
 def plan(coordinator: Coordinator, setting: str) -> list[object]:

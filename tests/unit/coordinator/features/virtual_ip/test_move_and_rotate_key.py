@@ -12,6 +12,7 @@ from kubefort.model.operation import ResetArguments, VipMoveArguments, VipRotate
 from kubefort.model.spec import VipKey
 from kubefort_coordinator.core.checks import vip as virtualip
 from kubefort_coordinator.core.daemon import scheduler
+from kubefort_coordinator.features.virtual_ip import schedule
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
@@ -87,7 +88,7 @@ async def test_operations_are_refused_without_a_virtual_ip(tmp_path: Path) -> No
     for kind, arguments in (("vip-move", VipMoveArguments()), ("vip-rotate-key", VipRotateKeyArguments())):
         with pytest.raises(Refused, match="no virtual IP"):
             fleet.runner.begin(kind, arguments)
-    assert not scheduler.rotation_due(fleet.coordinator)
+    assert not schedule.rotation_due(fleet.coordinator)
     await fleet.close()
 
 
@@ -151,20 +152,20 @@ async def test_reset_aborts_a_key_rotation(fleet: Fleet) -> None:
 
 
 async def test_rotation_is_due_after_a_month_if_all_hosts_are_connected(fleet: Fleet) -> None:
-    assert not scheduler.rotation_due(fleet.coordinator)
-    fleet.now += scheduler.ROTATE_AFTER_S + 1
-    assert scheduler.rotation_due(fleet.coordinator)
+    assert not schedule.rotation_due(fleet.coordinator)
+    fleet.now += schedule.ROTATE_AFTER_S + 1
+    assert schedule.rotation_due(fleet.coordinator)
     fleet.coordinator.sessions.disconnected("cp2")
-    assert not scheduler.rotation_due(fleet.coordinator)
+    assert not schedule.rotation_due(fleet.coordinator)
     fleet.coordinator.sessions.connected("cp2")
     fleet.deaf.add("cp3")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
-    assert not scheduler.rotation_due(fleet.coordinator)
+    assert not schedule.rotation_due(fleet.coordinator)
     fleet.runner.abort(id)
 
 
 async def test_scheduler_starts_a_due_rotation(fleet: Fleet) -> None:
-    fleet.now += scheduler.ROTATE_AFTER_S + 1
+    fleet.now += schedule.ROTATE_AFTER_S + 1
     task = asyncio.create_task(scheduler.run(fleet.coordinator, fleet.runner, 0.0))
     while fleet.record.vip_send_key != 2 or fleet.runner.states()[-1].status != "succeeded":
         await fleet.coordinator.changed.wait(fleet.coordinator.changed.count, 0.1)

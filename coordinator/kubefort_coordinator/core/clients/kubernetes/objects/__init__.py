@@ -11,6 +11,7 @@ from kubefort.model.document import Object
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import Artifact, Node
 from kubefort.model.versions import parse, rules
+
 from kubefort_coordinator.core.clients.kubernetes.objects.configuration import (
     cluster_info,
     kubeadm_config,

@@ -22,6 +22,7 @@ from kubefort.model.document import Object
 from kubefort.model.spec import Artifact, Node
 from kubefort.model.versions import Rules
 from kubefort.system.paths import ETCD_DATA, PKI
+
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,
     NODES,

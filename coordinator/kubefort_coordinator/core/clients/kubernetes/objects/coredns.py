@@ -11,6 +11,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.spec import Artifact
 from kubefort.model.versions import Rules, image_version
+
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     SYSTEM,
     account,

@@ -12,6 +12,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object, encode
 from kubefort.model.spec import Artifact
 from kubefort.model.versions import Rules
+
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,
     SYSTEM,

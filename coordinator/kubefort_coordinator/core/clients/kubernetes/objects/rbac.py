@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kubefort.model.document import Object
 from kubefort.model.versions import Rules
+
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,
     NODES,

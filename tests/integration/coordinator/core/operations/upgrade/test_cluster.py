@@ -10,6 +10,7 @@ from kubefort.model.cluster import ComponentSettings
 from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.running import Running, arguments
@@ -89,7 +90,7 @@ async def test_upgrade_saves_an_encrypted_private_snapshot(running: Running) -> 
     await cluster(running)
     await upgrade(running, options())
     coordinator = running.world.coordinator
-    (record,) = coordinator.records.snapshots()
+    (record,) = SNAPSHOT_TABLE.all(coordinator.records)
     assert (record.name.startswith("before-upgrade-"), record.verified > 0) == (True, True)
     snapshot = snapshots.path(coordinator, record)
     assert b"etcd" * 2 not in snapshot.read_bytes()

@@ -44,8 +44,11 @@ async def test_lagging_etcd_member_must_catch_up(running: Running, monkeypatch: 
         return dataclasses.replace(await usual(endpoint), raft_index=applied, raft_applied_index=applied)
 
     monkeypatch.setattr(running.fakes.etcd, "status", status)
-    assert await host_health.etcd(running.world.coordinator, "cp-2") == "etcd on cp-2 to catch up (900 entries behind)"
-    assert await host_health.etcd(running.world.coordinator, "cp-3") == ""
+    assert (
+        await host_health.etcd_blocker(running.world.coordinator, "cp-2")
+        == "etcd on cp-2 to catch up (900 entries behind)"
+    )
+    assert await host_health.etcd_blocker(running.world.coordinator, "cp-3") == ""
 
 
 async def test_kube_proxy_gc_runs_only_during_an_upgrade_of_old_kubelets(

@@ -78,11 +78,11 @@ async def test_silent_workers_are_warnings_and_a_silent_control_plane_is_an_erro
     coordinator = running.world.coordinator
     monkeypatch.setattr(preflight, "RESPONSE_TIMEOUT_S", 0.0)
     monkeypatch.setattr(preflight, "WORKER_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(coordinator.remote_checks, "pending", lambda _: {})
+    monkeypatch.setattr(coordinator.questions.preflight, "pending", lambda _: {})
     found = dict(await preflight.of_members(coordinator, NEW))
     assert (found["cp-2"].severity, found["w-2"]) == ("error", preflight.UNANSWERED)
     with pytest.raises(InvalidInput, match="no longer pending"):
-        coordinator.remote_checks.answer("w-2", "any", ())
+        coordinator.questions.preflight.answer("w-2", "any", ())
 
 
 async def test_a_silent_worker_is_checked_before_its_own_step(
@@ -90,14 +90,14 @@ async def test_a_silent_worker_is_checked_before_its_own_step(
 ) -> None:
     await cluster_with_failed_checks(running)
     coordinator = running.world.coordinator
-    ask = coordinator.remote_checks.ask
+    ask = coordinator.questions.preflight.ask
 
     async def slow(host: str, question: Upgrade, timeout: float) -> tuple[Check, ...]:
         if host == "w-2" and timeout == preflight.WORKER_TIMEOUT_S:
             raise TimeoutError
         return await ask(host, question, timeout)
 
-    monkeypatch.setattr(coordinator.remote_checks, "ask", slow)
+    monkeypatch.setattr(coordinator.questions.preflight, "ask", slow)
     assert f"w-2: {preflight.describe(preflight.UNANSWERED)}" in await plan(running)
     state = await upgrade(running, options())
     assert (state.status, "w-2: [DiskSpace]" in state.error) == ("paused", True)
@@ -142,9 +142,9 @@ def agent_checks() -> Checks:
 
 @pytest.mark.usefixtures("agent")
 async def test_real_agent_runs_checks_for_the_target_version(world: World) -> None:
-    found = await world.coordinator.remote_checks.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
+    found = await world.coordinator.questions.preflight.ask("cp-1", Upgrade("v1.37.0", (), "artifacts"), LONG)
     assert found == (Check("Version", "warning", "v1.37.0"),)
-    assert world.coordinator.remote_checks.pending("cp-1") == {}
+    assert world.coordinator.questions.preflight.pending("cp-1") == {}
 
 
 async def test_real_agent_without_bird_refuses_new_peers(world: World, agent: Path) -> None:

@@ -12,7 +12,7 @@ from kubefort.model.operation import GateSettings, UpgradeArguments
 from kubefort.model.spec import Artifact, EtcdMembership, UpgradeStep
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import etcd_members as membership
-from kubefort_coordinator.core.checks.host_health import kubelet, not_converged, stable
+from kubefort_coordinator.core.checks.host_health import kubelet_blocker, not_converged, stability_blocker
 from kubefort_coordinator.core.engine.phase import Wait
 from kubefort_coordinator.core.operations.upgrade import rollback
 from kubefort_coordinator.core.operations.upgrade.cluster import make_plan
@@ -67,21 +67,23 @@ async def test_an_upgraded_node_is_awaited_until_it_is_ready(fleet: Fleet, monke
     api = Empty()
     monkeypatch.setattr(api, "get", get)
     monkeypatch.setattr(fleet.coordinator, "kubernetes", lambda *_: api)
-    assert await kubelet(fleet.coordinator, "w1", NEW) == "node w1 to be Ready (the node w1 is not Ready: no CNI)"
+    assert (
+        await kubelet_blocker(fleet.coordinator, "w1", NEW) == "node w1 to be Ready (the node w1 is not Ready: no CNI)"
+    )
     ready["status"] = "True"
-    assert await kubelet(fleet.coordinator, "w1", NEW) == ""
+    assert await kubelet_blocker(fleet.coordinator, "w1", NEW) == ""
 
 
 async def test_minimum_healthy_time_ignores_clock_changes(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     async def healthy(*_: object) -> str:
         return ""
 
-    monkeypatch.setattr("kubefort_coordinator.core.checks.host_health.node", healthy)
+    monkeypatch.setattr("kubefort_coordinator.core.checks.host_health.node_blocker", healthy)
     for change in (0, 3600, -7200):
         fleet.now += change
-        assert await stable(fleet.coordinator, "w1", NEW) == "w1 to stay healthy"
+        assert await stability_blocker(fleet.coordinator, "w1", NEW) == "w1 to stay healthy"
     fleet.passed += 3
-    assert await stable(fleet.coordinator, "w1", NEW) == ""
+    assert await stability_blocker(fleet.coordinator, "w1", NEW) == ""
 
 
 @pytest.mark.parametrize(

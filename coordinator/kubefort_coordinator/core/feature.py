@@ -1,0 +1,103 @@
+"""The interface between the core and a feature. CONTRIBUTING.md shows how to add a feature.
+
+A feature subclasses Feature, and overrides what it needs. It keeps its records in a Table (core.state.records.table),
+and what it has only observed in `coordinator.memory`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+from kubefort.model.document import Document
+from kubefort.model.health import Problem
+from kubefort.model.overview import Overview
+
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.engine.planner import Planner
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.hooks import Event, Point, Request, Step
+from kubefort_coordinator.core.state.records import HostRecord
+
+Controller = Callable[[Coordinator, Runner], Coroutine[None, None, None]]
+"""A loop that acts without a request. It runs until it is cancelled, and not during a shutdown of the cluster."""
+Due = Callable[[Coordinator], Awaitable[Document | None]]
+"""Returns the arguments of an operation if it is due, and otherwise None."""
+
+
+class Feature:
+    """What a feature adds to the core. By default, that is nothing.
+
+    Attributes:
+        operations, planners: The kinds of request that it handles.
+        schedule: The name of an operation → when it starts by itself.
+        controllers: Its background loops, by name.
+    """
+
+    operations: Sequence[OperationType[Any]] = ()
+    planners: Sequence[Planner[Any]] = ()
+    schedule: Mapping[str, Due] = {}
+    controllers: Mapping[str, Controller] = {}
+
+    def loops(self, coordinator: Coordinator) -> Iterable[Coroutine[None, None, None]]:
+        """Return the loops that, unlike controllers, also run during a shutdown of the cluster."""
+        return ()
+
+    def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
+        """Return the RPCs of ControlService that it answers, by name. The core authorizes and audits each call."""
+        return {}
+
+    def check(self, coordinator: Coordinator, request: Request) -> None:
+        """Raise Refused or InvalidInput if the core must not accept a request. Change nothing."""
+
+    def phases(self, coordinator: Coordinator, point: Point) -> Iterable[Phase]:
+        """Return the phases to insert at this point of an operation."""
+        return ()
+
+    async def prepare(self, coordinator: Coordinator, step: Step) -> str:
+        """Do what must precede a step of the core. Return what to wait for, or "". It is called repeatedly."""
+        return ""
+
+    def notice(self, coordinator: Coordinator, event: Event) -> None:
+        """Follow what has happened. Writes are part of the caller's transaction, if it has one."""
+
+    def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
+        """Return the overview with the feature's own fields."""
+        return overview
+
+    def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
+        """Return host name → the feature's own fields of HostOverview, for the hosts that have any."""
+        return {}
+
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+        """Return what only `kfctl doctor` checks, for these hosts."""
+        return ()
+
+    async def file(self, coordinator: Coordinator, host: str, sha256: str, cleanup: AsyncExitStack) -> Path | None:
+        """Return the file with this checksum for a host to download, or None. Raise Refused if it may not have it."""
+        return None
+
+
+def check(coordinator: Coordinator, request: Request) -> None:
+    for each in coordinator.features:
+        each.check(coordinator, request)
+
+
+def phases(coordinator: Coordinator, point: Point) -> tuple[Phase, ...]:
+    return tuple(phase for each in coordinator.features for phase in each.phases(coordinator, point))
+
+
+async def prepare(coordinator: Coordinator, step: Step) -> str:
+    for each in coordinator.features:
+        if wait := await each.prepare(coordinator, step):
+            return wait
+    return ""
+
+
+def notice(coordinator: Coordinator, event: Event) -> None:
+    for each in coordinator.features:
+        each.notice(coordinator, event)

@@ -1,0 +1,148 @@
+"""The moments at which the core calls its features. core.feature has the methods that receive them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple
+
+from kubefort.model.cluster import Cluster
+from kubefort.model.document import Object
+from kubefort.model.operation import (
+    BootstrapArguments,
+    GateSettings,
+    ResetArguments,
+    UpgradeArguments,
+)
+from kubefort.model.status import NodeStatus
+
+# Feature.check
+
+
+class LostEtcd(NamedTuple):
+    """The host of the only etcd member enrols again, without its data."""
+
+    host: str
+
+
+Request = BootstrapArguments | ResetArguments | UpgradeArguments | LostEtcd
+"""An adoption is checked as a bootstrap. A forced reset and a rollback are not checked."""
+
+# Feature.phases
+
+
+class Install(NamedTuple):
+    """A bootstrap has registered the nodes."""
+
+    cluster: Cluster
+
+
+class Verify(NamedTuple):
+    """A bootstrap or a join has set up `hosts`. `cluster` is None if there is no record of it yet."""
+
+    cluster: Cluster | None
+    hosts: tuple[str, ...]
+    joining: bool = False
+
+
+class AfterBootstrap(NamedTuple):
+    cluster: Cluster
+
+
+class BeforeJoin(NamedTuple):
+    host: str
+
+
+class BeforeRemoval(NamedTuple):
+    """A reset has drained the host, which still runs all its components."""
+
+    host: str
+
+
+class BeforeUpgrade(NamedTuple):
+    """An upgrade has passed its checks, and has not changed a host yet."""
+
+
+class BeforeBatch(NamedTuple):
+    """A rollout is about to change what the pods of `hosts` depend on. `done` says which have the change already."""
+
+    hosts: tuple[str, ...]
+    done: Callable[[str], bool]
+
+
+class AfterBatch(NamedTuple):
+    hosts: tuple[str, ...]
+    gate: GateSettings
+
+
+Point = Install | Verify | AfterBootstrap | BeforeJoin | BeforeRemoval | BeforeUpgrade | BeforeBatch | AfterBatch
+
+# Feature.prepare
+
+
+class Evict(NamedTuple):
+    """A drain evicts the pods of a cordoned node."""
+
+    host: str
+
+
+class ReturnToService(NamedTuple):
+    """A rollout has changed a host, and leaves it to the feature that checks its batch to uncordon it."""
+
+    host: str
+
+
+class Wipe(NamedTuple):
+    """A reset removes Kubefort's files from a host that is reachable."""
+
+    host: str
+
+
+class StartScheduled(NamedTuple):
+    """The scheduler starts the operations that are due."""
+
+
+Step = Evict | ReturnToService | Wipe | StartScheduled
+
+# Feature.notice
+
+
+class ServerStarts(NamedTuple):
+    """No operation runs yet, and no call is served."""
+
+
+class HostConnected(NamedTuple):
+    host: str
+
+
+class HostReported(NamedTuple):
+    """`first`: it is the first status on this connection."""
+
+    host: str
+    status: NodeStatus
+    first: bool
+
+
+class HostStops(NamedTuple):
+    """A host has announced its own shutdown or reboot."""
+
+    host: str
+    kind: Literal["shutdown", "reboot"]
+
+
+class HostRevoked(NamedTuple):
+    """A host is no longer trusted, and may still have the secrets that it was given."""
+
+    host: str
+
+
+class HostRemoved(NamedTuple):
+    host: str
+
+
+class ObjectsInstalled(NamedTuple):
+    """The core has applied these objects to Kubernetes."""
+
+    objects: Sequence[Object]
+
+
+Event = ServerStarts | HostConnected | HostReported | HostStops | HostRevoked | HostRemoved | ObjectsInstalled

@@ -1,0 +1,37 @@
+"""The records of a feature. They are replicated and backed up with all others, and deleted with the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from kubefort.model.document import Document, decode
+
+from kubefort_coordinator.core.state.records.access import FEATURE, Records
+
+D = TypeVar("D", bound=Document)
+
+
+@dataclass(frozen=True)
+class Table(Generic[D]):
+    """Records of one type. `key` returns a record's unique name, and `order` its place in `all`."""
+
+    name: str
+    record: type[D]
+    key: Callable[[D], str]
+    order: Callable[[D], float] = lambda record: 0.0
+
+    def all(self, records: Records) -> list[D]:
+        own = ((name, body) for name, body in records.store.items(FEATURE) if name.startswith(f"{self.name}/"))
+        return sorted((decode(body, self.record, f"record {name}") for name, body in own), key=self.order)
+
+    def get(self, records: Records, key: str) -> D | None:
+        return records.get(FEATURE, f"{self.name}/{key}", self.record)
+
+    def put(self, records: Records, record: D) -> None:
+        records.put(FEATURE, f"{self.name}/{self.key(record)}", record)
+
+    def delete(self, records: Records, key: str) -> bool:
+        """Return whether the record existed."""
+        return records.delete(FEATURE, f"{self.name}/{key}")

@@ -1,0 +1,1 @@
+"""Change the addresses of hosts, or follow those that have changed."""

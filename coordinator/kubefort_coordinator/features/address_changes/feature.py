@@ -1,0 +1,11 @@
+"""What address changes add to the core."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.address_changes import controller, relocate, set_address
+
+
+class AddressChanges(Feature):
+    operations = (set_address.OPERATION_TYPE, relocate.OPERATION_TYPE)
+    controllers = {"host-addresses": lambda coordinator, _: controller.run(coordinator)}

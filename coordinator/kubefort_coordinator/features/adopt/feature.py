@@ -1,0 +1,10 @@
+"""What adoption adds to the core."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.adopt import operation
+
+
+class Adopt(Feature):
+    operations = (operation.OPERATION_TYPE,)

@@ -1,0 +1,1 @@
+"""Make the cluster match a cluster.yaml, with the operations of the other features."""

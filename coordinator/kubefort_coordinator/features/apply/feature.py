@@ -1,0 +1,26 @@
+"""What `kfctl apply` adds to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+from kubefort.v1 import control_pb2 as wire
+
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.apply import planner
+
+
+class Apply(Feature):
+    planners = (planner.PLANNER,)
+
+    def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
+        async def get(request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
+            from kubefort_coordinator.features.apply import view  # it loads the YAML parser
+
+            return wire.GetClusterFileResponse(file=msgspec.json.encode(view.of_cluster(coordinator)))
+
+        return {"GetClusterFile": get}

@@ -1,0 +1,118 @@
+"""What snapshots and backups add to the core."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model.operation import ResetArguments, UpgradeArguments
+from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.system.paths import SNAPSHOTS
+from kubefort.v1 import control_pb2 as wire
+from msgspec.structs import replace
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.api.authorization import CALLER
+from kubefort_coordinator.core.api.fleet import audit_call
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.features.backups import (
+    backup_coverage,
+    etcd_data,
+    rotate_snapshot_key,
+    snapshots,
+)
+from kubefort_coordinator.features.backups.operations import DELETE, FETCH, SAVE, VERIFY
+from kubefort_coordinator.features.backups.phases import SnapshotEtcd, replication_phases
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
+from kubefort_coordinator.features.backups.schedule import due
+
+
+class Backups(Feature):
+    operations = (SAVE, VERIFY, FETCH, DELETE, rotate_snapshot_key.OPERATION_TYPE)
+    schedule = {SAVE.name: due}
+
+    def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
+        async def record(request: wire.RecordBackupRequest, context: Any) -> wire.RecordBackupResponse:
+            backup_coverage.record(coordinator.directory, request.receipt)
+            coordinator.events.record("", "BackupSaved", f"a backup was saved on {CALLER.get().address}")
+            return wire.RecordBackupResponse()
+
+        return {"RecordBackup": record}
+
+    def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
+        match request:
+            case UpgradeArguments():
+                snapshots.restore_tool(coordinator)
+            case ResetArguments():
+                _check_snapshots(coordinator.records.require_host(request.host), coordinator)
+            case hooks.LostEtcd(host) if not any(each.verified for each in SNAPSHOT_TABLE.all(coordinator.records)):
+                raise Refused(
+                    f"cannot recover the cluster: {host} lost the only etcd member, and no snapshot exists",
+                    f"run `kfctl reset {host} --force`, then create a new cluster with `kfctl init`",
+                )
+
+    def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
+        return (SnapshotEtcd(), *replication_phases(coordinator)) if isinstance(point, hooks.BeforeUpgrade) else ()
+
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
+        match step:
+            case hooks.Wipe(host):
+                await snapshots.collect(coordinator, coordinator.records.require_host(host))
+            case hooks.StartScheduled():
+                with contextlib.suppress(KubefortError):  # the health checks report an unreachable etcd
+                    await etcd_data.watch(coordinator)
+        return ""
+
+    def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
+        if isinstance(event, hooks.ServerStarts):
+            snapshots.clear(coordinator)
+
+    def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
+        saved, fields = snapshots.listed(coordinator.directory, coordinator.records), SnapshotOverview.__struct_fields__
+        return replace(
+            overview,
+            snapshots=tuple(SnapshotOverview(*(getattr(each, name) for name in fields)) for each in saved),
+            backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
+        )
+
+    async def file(self, coordinator: Coordinator, host: str, sha256: str, cleanup: AsyncExitStack) -> Path | None:
+        """Only a host that must restore a snapshot gets it decrypted, because it has Secrets."""
+        records = snapshots.listed(coordinator.directory, coordinator.records)
+        for record in sorted(records, key=lambda each: not each.verified):  # two names can have the same content
+            if sha256 == record.sha256:
+                return _encrypted(coordinator, host, record)
+            if sha256 == record.data_sha256 and record.data in coordinator.publisher.spec(host).restored_snapshots:
+                audit_call(coordinator, "FetchSnapshot", "name", record.name)
+                return await cleanup.enter_async_context(snapshots.decrypted(coordinator, record))
+        return None
+
+
+def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord) -> Path:
+    spec = coordinator.publisher.spec(host)
+    if not (spec.is_control_plane and spec.reaches("prepared")):
+        raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
+    if not snapshots.path(coordinator, record).exists():
+        lost = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
+        coordinator.events.warn_rarely(host, "SnapshotMissing", lost)
+        raise Refused(lost)
+    if not record.verified:
+        raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
+    return snapshots.path(coordinator, record)
+
+
+def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
+    if names := snapshots.only_on(coordinator, host):
+        raise Refused(
+            f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",
+            f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`; "
+            f"to delete them instead, run `kfctl reset {host.name} --force`",
+        )

@@ -1,0 +1,22 @@
+"""What renewals and rotations add to the core."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.certificates import (
+    clock,
+    import_signed,
+    renew,
+    rotate,
+    rotate_fleet_ca,
+)
+
+
+class Certificates(Feature):
+    operations = (
+        renew.OPERATION_TYPE,
+        rotate.OPERATION_TYPE,
+        rotate_fleet_ca.OPERATION_TYPE,
+        import_signed.OPERATION_TYPE,
+    )
+    controllers = {"clock": lambda coordinator, _: clock.run(coordinator)}

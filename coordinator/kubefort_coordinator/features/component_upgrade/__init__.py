@@ -1,0 +1,1 @@
+"""Upgrade only etcd, the kubelet or containerd."""

@@ -1,0 +1,1 @@
+"""Put back the Node of a running host after it was deleted."""

@@ -1,0 +1,30 @@
+"""What the repair of etcd adds to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from kubefort.model import document
+from kubefort.model.document import Document
+from kubefort.v1 import control_pb2 as wire
+
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.etcd_repair import decision, defragment, etcd_status, rebuild
+
+
+async def _rebuild(coordinator: Coordinator) -> Document | None:
+    return decision.member_to_rebuild(coordinator)
+
+
+class EtcdRepair(Feature):
+    operations = (rebuild.OPERATION_TYPE, defragment.OPERATION_TYPE)
+    schedule = {defragment.OPERATION_TYPE.name: decision.needs_defragmentation, rebuild.OPERATION_TYPE.name: _rebuild}
+
+    def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
+        async def status(request: wire.GetEtcdStatusRequest, context: Any) -> wire.GetEtcdStatusResponse:
+            return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(coordinator)))
+
+        return {"GetEtcdStatus": status}

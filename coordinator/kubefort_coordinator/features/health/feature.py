@@ -1,0 +1,44 @@
+"""What the health checks add to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from kubefort.model.health import Problem
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.health import (
+    applications,
+    overview,
+    single_points,
+)
+from kubefort_coordinator.features.health.connectivity import gate
+from kubefort_coordinator.features.health.phases import WaitForPods, final_check
+
+
+class Health(Feature):
+    controllers = {"applications": lambda coordinator, _: applications.Controller(coordinator).run()}
+
+    def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
+        return {"GetOverview": overview.CheckedOverviews(coordinator, runner).get}
+
+    def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
+        match point:
+            case hooks.Verify(settings, hosts, joining):
+                return final_check(settings, hosts, joining=joining), WaitForPods(hosts=hosts, joining=joining)
+            case hooks.BeforeBatch(hosts, done):
+                return (gate.RecordConnectivity(hosts=hosts, done=done),)
+            case hooks.AfterBatch(hosts):
+                return (gate.CheckConnectivity(hosts=hosts, settings=point.gate),)
+        return ()
+
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
+        return await gate.release_in_batch(coordinator, step.host) if isinstance(step, hooks.ReturnToService) else ""
+
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+        return await single_points.check(coordinator)

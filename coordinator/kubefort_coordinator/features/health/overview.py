@@ -1,0 +1,114 @@
+"""Answer GetOverview with the health checks that the caller asks for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+from kubefort.model import document, fleet
+from kubefort.model.access import includes
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import ClusterHealth, HostHealth, Problem
+from kubefort.model.overview import HostOverview
+from kubefort.system.reachability import is_reachable
+from kubefort.v1 import control_pb2 as wire
+from msgspec.structs import replace
+
+from kubefort_coordinator.core.api.authorization import CALLER, role_of
+from kubefort_coordinator.core.api.overview import PAGE_BYTES, Overviews, parse_query
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.util.background import Latest
+from kubefort_coordinator.features.health.checker import LIVE_WORKERS, Checker
+from kubefort_coordinator.features.health.cluster import with_edits
+from kubefort_coordinator.features.health.connectivity import check as connectivity
+from kubefort_coordinator.features.health.connectivity import findings
+from kubefort_coordinator.features.nodes import drain
+
+PROBE_WAIT_S = 0.05
+PROBE_MAX_AGE_S = 15.0
+
+
+class CheckedOverviews(Overviews):
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
+        self._checker = Checker(coordinator)
+        self._unreachable: Latest[frozenset[str]] = Latest()
+
+    async def get(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
+        """Raises InvalidInput for a bad query. Only the roles operator and admin may start pods."""
+        query = parse_query(request)
+        may_start_pods = includes(role_of(CALLER.get(), self._coordinator.records), "operator")
+        rows, answers, health = self._view.rows(), dict[str, HostHealth](), None
+        probe = self._probe(rows)
+        if request.check_health:
+            checking = self._checker.check(rows, query, thorough=request.thorough)
+            ((answers, health), risks, _), _ = await asyncio.gather(
+                asyncio.gather(
+                    checking, self._risks(rows, query, request.thorough), drain.abort_uncordoned(self._coordinator)
+                ),
+                self._start_pods(fleet.matching(rows, query) if request.thorough and may_start_pods else []),
+            )
+            health = await self._with_connectivity(health, risks, thorough=request.thorough)
+        if probe is not None:
+            patient = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
+            await asyncio.wait({probe}, timeout=None if patient else PROBE_WAIT_S)
+        if request.check_health or probe is not None:
+            rows = self._view.rows(answers)
+        if health is not None:
+            health = self._checker.with_reconnected(health, rows, answers)
+        # Without an etcd quorum, the check takes longer than PROBE_MAX_AGE_S, and that is when the probe matters.
+        probed = probe.result() if probe is not None and probe.done() else None
+        unreachable = self._unreachable.result if self._unreachable.age < PROBE_MAX_AGE_S else probed
+
+        def host(name: str) -> HostOverview:
+            seen = self._view.host(name, answers.get(name))
+            return (
+                replace(seen, unreachable=True) if unreachable and name in unreachable and not seen.connected else seen
+            )
+
+        overview, remaining = self._build(rows, query, host, PAGE_BYTES, health)
+        return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
+
+    async def _start_pods(self, rows: Sequence[fleet.Row]) -> None:
+        """Run a connectivity check on a sample of these hosts, unless there have been too many requests."""
+        coordinator, selected = self._coordinator, {row.name for row in rows}
+        names = [name for name in connectivity.in_service(coordinator) if name in selected] if selected else []
+        if names and not coordinator.connectivity.requests.delay() and not coordinator.records.is_unconfirmed():
+            coordinator.connectivity.requests.charge(1)
+            await connectivity.run(coordinator, connectivity.by_age(coordinator, names), connectivity.QUICK)
+
+    async def _with_connectivity(
+        self, health: ClusterHealth, risks: Sequence[Problem], *, thorough: bool
+    ) -> ClusterHealth:
+        results, now = findings.current(self._coordinator), self._coordinator.monotonic()
+        newest = max((each.at for each in results.values()), default=now)
+        found = (*health.problems, *findings.problems(results, now, unchecked=thorough))
+        return replace(
+            health,
+            problems=(*await with_edits(self._coordinator, found), *risks),
+            with_pods=sum(each.at == newest and "start" in each.worked for each in results.values()),
+            pods_age=round(now - newest),
+        )
+
+    async def _risks(self, rows: Sequence[fleet.Row], query: fleet.HostQuery, thorough: bool) -> list[Problem]:
+        """Return what would go wrong if a host died. Only `kfctl doctor` asks."""
+        if not thorough:
+            return []
+        names = {row.name for row in fleet.matching(rows, query)}
+        found = await asyncio.gather(*(each.findings(self._coordinator, names) for each in self._coordinator.features))
+        return [problem for problems in found for problem in problems]
+
+    def _probe(self, rows: Sequence[fleet.Row]) -> asyncio.Task[frozenset[str]] | None:
+        """Start to find out whether the first few disconnected hosts respond on the network."""
+        away = [row for row in rows if row.state in fleet.DISCONNECTED]
+        planes = [row.name for row in away if row.traits.role == CONTROL_PLANE]
+        names = dict.fromkeys((*planes, *(row.name for row in away[:LIVE_WORKERS])))
+        addresses = [self._coordinator.records.require_host(name).address for name in names]
+
+        async def probe() -> frozenset[str]:
+            answers = await asyncio.gather(*map(is_reachable, addresses))
+            return frozenset(name for name, answer in zip(names, answers, strict=True) if not answer)
+
+        return self._unreachable.refresh(probe) if names else None

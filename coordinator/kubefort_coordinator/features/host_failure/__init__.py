@@ -1,0 +1,1 @@
+"""Keep DNS and Services working when a host dies (docs/concepts/host-failure.md)."""

@@ -1,0 +1,13 @@
+"""What the handling of dead hosts adds to the core."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.host_failure import cluster_dns, dead_hosts
+
+
+class HostFailure(Feature):
+    controllers = {
+        "cluster-dns": lambda coordinator, _: cluster_dns.Controller(coordinator).run(),
+        "dead-hosts": lambda coordinator, _: dead_hosts.Controller(coordinator).run(),
+    }

@@ -1,0 +1,1 @@
+"""Cordon, drain, label and taint nodes."""

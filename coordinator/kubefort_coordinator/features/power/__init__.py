@@ -1,0 +1,1 @@
+"""Switch hosts on and off through their BMCs, and fence those that are lost."""

@@ -1,0 +1,64 @@
+"""What power control adds to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from kubefort.config.validation import check_host_name
+from kubefort.model import document
+from kubefort.model.health import Problem
+from kubefort.v1 import control_pb2 as wire
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.features.power import (
+    announcements,
+    controller,
+    fence,
+    guards,
+    operation,
+    returned_hosts,
+    settings,
+    switch,
+    view,
+)
+from kubefort_coordinator.features.power.memory import PowerMemory
+
+
+class Power(Feature):
+    operations = (operation.OPERATION_TYPE, fence.OPERATION_TYPE, settings.OPERATION_TYPE)
+    controllers = {
+        "power": lambda coordinator, runner: controller.Controller(coordinator, runner).run(),
+        "power-readings": lambda coordinator, _: view.poll(coordinator),
+        "returned-hosts": lambda coordinator, _: returned_hosts.run(coordinator),
+    }
+
+    def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
+        async def read(request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:
+            check_host_name(request.name)
+            host = coordinator.records.require_host(request.name)
+            reading = await guards.require_reading(coordinator, host, "status")
+            return wire.GetPowerResponse(reading=document.encode(reading))
+
+        return {"GetPower": read}
+
+    def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
+        match event:
+            case hooks.HostConnected(host):
+                announcements.clear(coordinator, host)
+            case hooks.HostReported(host, first=True):  # so that a host cannot cause a write with each report
+                switch.record_uuid(coordinator, host)
+            case hooks.HostStops(host, kind):
+                announcements.record(coordinator, host, kind)
+            case hooks.HostRemoved(host):
+                coordinator.memory(PowerMemory).readings.pop(host, None)
+
+    def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
+        return {host.name: {"power": power} for host in hosts if (power := view.of_host(coordinator, host)) is not None}
+
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+        return await coordinator.memory(view.BmcCheck).problems(coordinator, hosts)

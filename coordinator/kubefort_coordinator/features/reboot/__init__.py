@@ -1,0 +1,1 @@
+"""Update and reboot hosts in a rollout, on request or on a schedule."""

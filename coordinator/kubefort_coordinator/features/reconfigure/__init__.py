@@ -1,0 +1,1 @@
+"""Change settings, run modes and load balancers on a running cluster, and restart components."""

@@ -1,0 +1,10 @@
+"""What changes of settings add to the core."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.reconfigure import convert, load_balancer, restart, settings
+
+
+class Reconfigure(Feature):
+    operations = (convert.OPERATION_TYPE, restart.OPERATION_TYPE, settings.OPERATION_TYPE, load_balancer.OPERATION_TYPE)

@@ -1,0 +1,50 @@
+"""The one list of features. Scheduled operations that are due at the same time start in this order."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.addons.feature import Addons
+from kubefort_coordinator.features.address_changes.feature import AddressChanges
+from kubefort_coordinator.features.adopt.feature import Adopt
+from kubefort_coordinator.features.apply.feature import Apply
+from kubefort_coordinator.features.backups.feature import Backups
+from kubefort_coordinator.features.certificates.feature import Certificates
+from kubefort_coordinator.features.component_upgrade.feature import ComponentUpgrade
+from kubefort_coordinator.features.deleted_nodes.feature import DeletedNodes
+from kubefort_coordinator.features.etcd_repair.feature import EtcdRepair
+from kubefort_coordinator.features.health.feature import Health
+from kubefort_coordinator.features.host_failure.feature import HostFailure
+from kubefort_coordinator.features.nodes.feature import Nodes
+from kubefort_coordinator.features.power.feature import Power
+from kubefort_coordinator.features.reboot.feature import Reboots
+from kubefort_coordinator.features.reconfigure.feature import Reconfigure
+from kubefort_coordinator.features.replication.feature import Replication
+from kubefort_coordinator.features.restore.feature import Restore
+from kubefort_coordinator.features.self_upgrade.feature import SelfUpgrade
+from kubefort_coordinator.features.service_addresses.feature import ServiceAddresses
+from kubefort_coordinator.features.shutdown.feature import Shutdown
+from kubefort_coordinator.features.virtual_ip.feature import VirtualIPOperations
+
+FEATURES: tuple[Feature, ...] = (
+    EtcdRepair(),
+    Backups(),
+    VirtualIPOperations(),
+    Reboots(),
+    Addons(),
+    ServiceAddresses(),
+    Power(),
+    Health(),
+    HostFailure(),
+    DeletedNodes(),
+    Nodes(),
+    Replication(),
+    Restore(),
+    AddressChanges(),
+    Certificates(),
+    Reconfigure(),
+    Apply(),
+    Adopt(),
+    ComponentUpgrade(),
+    SelfUpgrade(),
+    Shutdown(),
+)

@@ -1,0 +1,47 @@
+"""What several coordinators add to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.operation import BootstrapArguments
+from kubefort.model.overview import Overview
+from msgspec.structs import replace
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.operations.bootstrap import entries
+from kubefort_coordinator.features.replication import (
+    replicas,
+    store,
+    store_phases,
+)
+from kubefort_coordinator.features.replication.memory import Switch
+
+
+class Replication(Feature):
+    operations = (store.OPERATION_TYPE,)
+    controllers = {"replicas": lambda coordinator, _: replicas.Controller(coordinator).run()}
+
+    def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
+        if isinstance(request, BootstrapArguments) and request.cluster.store == "etcd":
+            store.require_three_control_planes(sum(each.role == CONTROL_PLANE for each in entries(request)))
+
+    def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
+        match point:
+            case hooks.AfterBootstrap(cluster) if cluster.store == "etcd":
+                return store.phases("etcd")
+            case hooks.BeforeRemoval(host) if _has_coordinator(coordinator, host):
+                return (store_phases.MoveCoordinator(host),)
+        return ()
+
+    def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
+        return replace(overview, store_wait=coordinator.memory(Switch).wait)
+
+
+def _has_coordinator(coordinator: Coordinator, host: str) -> bool:
+    record, planes = coordinator.records.cluster(), coordinator.hosts.control_planes("enrolled")
+    return record is not None and bool(record.store_epoch) and any(each.name == host for each in planes)

@@ -1,0 +1,1 @@
+"""Bring back etcd, the coordinator or the whole cluster, or accept that data is lost."""

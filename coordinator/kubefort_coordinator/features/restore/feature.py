@@ -1,0 +1,33 @@
+"""What restores add to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.restore import (
+    accept_data,
+    accept_disks,
+    cluster,
+    confirm_restore,
+    etcd,
+    force_sync,
+    learn_phases,
+)
+
+
+class Restore(Feature):
+    operations = (
+        etcd.OPERATION_TYPE,
+        cluster.OPERATION_TYPE,
+        confirm_restore.OPERATION_TYPE,
+        force_sync.OPERATION_TYPE,
+        accept_disks.OPERATION_TYPE,
+        accept_data.OPERATION_TYPE,
+    )
+
+    def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
+        return (learn_phases.KeepRunningNode(hosts=(point.host,)),) if isinstance(point, hooks.BeforeJoin) else ()

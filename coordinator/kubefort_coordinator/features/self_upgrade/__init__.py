@@ -1,0 +1,1 @@
+"""Replace Kubefort's own packages on every host."""

@@ -1,0 +1,1 @@
+"""Addresses for Services of type LoadBalancer: which Service gets which, and which nodes hold it."""

@@ -1,0 +1,39 @@
+"""What Service addresses add to the core."""
+
+from __future__ import annotations
+
+from kubefort.model.operation import BootstrapArguments
+from kubefort.model.overview import Overview
+from msgspec.structs import replace
+
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.service_addresses import (
+    controller,
+    decision,
+    holders,
+    keys,
+    pool,
+)
+
+
+class ServiceAddresses(Feature):
+    operations = (pool.OPERATION_TYPE,)
+    controllers = {"service-addresses": lambda coordinator, _: controller.run(coordinator)}
+
+    def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
+        if isinstance(request, BootstrapArguments):
+            decision.require_no_host_address(coordinator, request.cluster.service_load_balancer)
+
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
+        return holders.move_away(coordinator, step.host) if isinstance(step, hooks.Evict) else ""
+
+    def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
+        if isinstance(event, hooks.HostRevoked):
+            keys.mark_exposed(coordinator)
+
+    def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
+        return replace(
+            overview, service_addresses=holders.overview(coordinator), service_problems=holders.problems(coordinator)
+        )

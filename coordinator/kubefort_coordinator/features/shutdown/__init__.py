@@ -1,0 +1,1 @@
+"""Stop the whole cluster by a deadline."""

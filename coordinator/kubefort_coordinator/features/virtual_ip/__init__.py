@@ -1,0 +1,1 @@
+"""Move the virtual IP, and rotate the keys of the advertisements."""

@@ -1,0 +1,12 @@
+"""What the operations on the virtual IP add to the core."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.features.virtual_ip import move, rotate_key
+from kubefort_coordinator.features.virtual_ip.schedule import due
+
+
+class VirtualIPOperations(Feature):
+    operations = (move.OPERATION_TYPE, rotate_key.OPERATION_TYPE)
+    schedule = {rotate_key.OPERATION_TYPE.name: due}

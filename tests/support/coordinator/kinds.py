@@ -1,0 +1,8 @@
+"""The kinds of operation and the planners of a coordinator with all features."""
+
+from __future__ import annotations
+
+from kubefort_coordinator.core.operations.registry import operation_types, planners
+from kubefort_coordinator.features.registry import FEATURES
+
+OPERATION_TYPES, PLANNERS = operation_types(FEATURES), planners(FEATURES)
