@@ -160,9 +160,15 @@ def _echo_pods(operator: Operator) -> dict[str, tuple[str, str]]:
 
 def echo_pods(operator: Operator, timeout: float = 180.0) -> dict[str, tuple[str, str]]:
     """Wait for a Ready echo pod on each node, and return node name → (pod name, pod IP)."""
-    nodes = {host.name for host in operator.hosts}
-    operator.retry("an echo pod Ready on every node", lambda: set(_echo_pods(operator)) == nodes, timeout)
-    return _echo_pods(operator)
+    nodes, found = {host.name for host in operator.hosts}, dict[str, tuple[str, str]]()
+
+    def all_ready() -> bool:
+        found.clear()
+        found.update(_echo_pods(operator))
+        return set(found) == nodes
+
+    operator.retry("an echo pod Ready on every node", all_ready, timeout)
+    return found
 
 
 def get(address: str, port: int) -> str:
