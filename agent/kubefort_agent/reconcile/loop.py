@@ -168,25 +168,21 @@ class Reconciler:
         if spec.stage == "enrolled":
             return await self._check(spec)
         self._checked = None
-        network = Context(spec.running, HostFacts())
-        vip = {each.key: each for each in virtual_ip(network)}
-        if missing:
-            if not self._data.lacks_own_state:
-                await self._keep_network((*routes(network), *vip.values()), vip, repair=self._specs.was_reached(spec))
-            return waiting
-        try:
-            resources = await self._resources(spec)
-            self._drift.begin(resources)
-            await own(self._host, resources, self._ledger, adopted=spec.adopted)
-        except Exception:
-            await self._keep_network((*routes(network), *vip.values()), vip, repair=self._specs.was_reached(spec))
-            raise
-        await self._data.remember(spec)  # after `own`, which would take a marker for a file of the owner
+        if not missing:
+            return await self._apply(spec)
+        if not self._data.lacks_own_state:
+            await self._keep_network(spec)
+        return waiting
+
+    async def _apply(self, spec: NodeSpec) -> Outcome:
+        """Remove what the spec does not want, apply its resources, and then remove what had to wait for them."""
+        vip = _virtual_ip(spec)
+        resources = await self._own_resources(spec)
         wanted = {CLUSTER, *(resource.key for resource in resources)}
         replaced = {key for resource in resources for key in resource.replaces}
         removed, stuck = await self._remove(wanted | replaced, late=False)
-        repair = self._specs.was_reached(spec)
-        intact = {key for key, files in self._files_that_expire(resources).items() if self._expiring.get(key) == files}
+
+        repair, intact = self._specs.was_reached(spec), self._intact(resources)
         async with AddressFollower(self._host, self._specs, self._ledger, spec) as follower:
             current, progress = follower.current(resources), self.report.in_progress
             outcome = await converge(
@@ -196,23 +192,36 @@ class Reconciler:
             await self._data.remember(spec)
         if outcome.in_sync:
             self._specs.mark_reached(spec)
+
         if outcome.in_sync and not follower.acted:  # otherwise this would remove what the newer spec needs
             more, stuck = await self._remove(wanted, late=True)
             removed += more
             if outcome.applied or removed:
-                cleanup.prune_artifacts(
-                    self._host, {a.sha256 for r in resources if (a := getattr(r, "artifact", None))}
-                )
-        outcome.pending += [stuck] if stuck and outcome.error else []
-        outcome.removed, outcome.error = [*outcome.removed, *removed], outcome.error or stuck
+                cleanup.prune_artifacts(self._host, _artifacts(resources))
+
+        _add_removals(outcome, removed, stuck)
         self._report_applied(outcome, intact, repair=repair)
         self._remember(resources, outcome)
         return outcome
 
-    async def _keep_network(self, resources: Sequence[Resource], vip: Collection[str], *, repair: bool) -> None:
+    async def _own_resources(self, spec: NodeSpec) -> tuple[Resource, ...]:
+        """Return the spec's resources, recorded in the ledger. If that fails, keep the network up and raise."""
+        try:
+            resources = await self._resources(spec)
+            self._drift.begin(resources)
+            await own(self._host, resources, self._ledger, adopted=spec.adopted)
+        except Exception:
+            await self._keep_network(spec)
+            raise
+        await self._data.remember(spec)  # after `own`, which would take a marker for a file of the owner
+        return resources
+
+    async def _keep_network(self, spec: NodeSpec) -> None:
         """Apply only the routes and the virtual IP. Nothing is removed, because the other resources are unknown."""
         if CLUSTER not in self._ledger:  # the host has not been set up yet
             return
+        vip, repair = _virtual_ip(spec), self._specs.was_reached(spec)
+        resources = (*routes(Context(spec.running, HostFacts())), *vip.values())
         await own(self._host, resources, self._ledger)
         progress = self.report.in_progress
         outcome = await converge(
@@ -241,6 +250,10 @@ class Reconciler:
 
     def _files_that_expire(self, resources: Sequence[Resource]) -> dict[str, object]:
         return {r.key: [fingerprint(self._host.resolve(path)) for path in r.watched] for r in resources if r.expires}
+
+    def _intact(self, resources: Sequence[Resource]) -> set[str]:
+        """Return the keys of the resources that expire, if their files are unchanged since they were last in sync."""
+        return {key for key, files in self._files_that_expire(resources).items() if self._expiring.get(key) == files}
 
     def _report_applied(self, outcome: Outcome, intact: Collection[str], *, repair: bool) -> None:
         """Say why each resource was applied. With `repair`, the host has been in sync with this spec before.
@@ -292,3 +305,22 @@ class Reconciler:
         if done is None or done[0] != spec.generation or any(check.severity == "error" for check in done[1]):
             self._checked = (spec.generation, await self._preflight(self._host, spec))
         return Outcome()
+
+
+def _virtual_ip(spec: NodeSpec) -> dict[str, Resource]:
+    """Return the resources of the virtual IP by key. They need no facts about the host."""
+    return {each.key: each for each in virtual_ip(Context(spec.running, HostFacts()))}
+
+
+def _artifacts(resources: Sequence[Resource]) -> set[str]:
+    """Return the SHA-256 of each artifact that the resources use."""
+    return {artifact.sha256 for each in resources if (artifact := getattr(each, "artifact", None))}
+
+
+def _add_removals(outcome: Outcome, removed: Sequence[str], stuck: Pending | None) -> None:
+    """Add the removed keys and the failed removal to `outcome`. An error in applying a resource takes precedence."""
+    outcome.removed = [*outcome.removed, *removed]
+    if stuck and outcome.error:
+        outcome.pending.append(stuck)
+    elif stuck:
+        outcome.error = stuck

@@ -190,31 +190,46 @@ async def _operation(
     """Return the running bootstrap. Resume a stopped one or start a new one if necessary."""
     await _add_bundles(options, file.trusted_keys, client, report)
     earlier = _bootstrap(overview)
-    if earlier is not None and earlier.status == "running":
+    if earlier is None or overview.cluster is None:
+        return await _start(options, file, host, await _settings(options, file, client, report), client, report)
+    if earlier.status == "running":
         report.note(f"{earlier.title} is already running")
         return earlier
-    phases = (await client.whole(earlier)).phases if earlier is not None else ()
-    is_complete = any((phase.name, phase.status) == (COMPLETE_PHASE, "done") for phase in phases)
-    if is_complete and overview.addons and options.cluster_file:  # it stopped at an add-on, which the file may fix
-        for step in (await apply.send(client, options.cluster_file, dry_run=False)).operations:
-            raise_unless_succeeded(await follow(partial(client.states, step.id), report, timeout))
-    if earlier is not None and (not options.names_cluster or (is_complete and overview.addons)):
-        report.note(f"resuming: {earlier.title}")
-        return await client.resume(earlier.id, options.ignored)
+    if await _is_cluster_complete(client, earlier) and overview.addons:  # the bootstrap stopped at an add-on
+        if options.cluster_file:  # which the file may fix
+            for step in (await apply.send(client, options.cluster_file, dry_run=False)).operations:
+                raise_unless_succeeded(await follow(partial(client.states, step.id), report, timeout))
+    elif options.names_cluster:
+        cluster = await _settings(options, file, client, report)
+        changed = differences(overview.cluster, cluster)
+        if changed or file.hosts:
+            report.note(f"restarting the unfinished bootstrap with new settings: {', '.join(changed) or 'hosts'}")
+            return await _start(options, file, host, cluster, client, report)
+    report.note(f"resuming: {earlier.title}")
+    return await client.resume(earlier.id, options.ignored)
+
+
+async def _is_cluster_complete(client: Client, bootstrap: OperationState) -> bool:
+    phases = (await client.whole(bootstrap)).phases
+    return any((phase.name, phase.status) == (COMPLETE_PHASE, "done") for phase in phases)
+
+
+async def _settings(options: InitOptions, file: ClusterFile, client: Client, report: Reporter) -> Cluster:
+    """Return the requested settings, after storing the files that they refer to in the coordinator."""
     cluster, warnings = requested_cluster(options, file, [b.kubernetes_version for b in await client.bundles()])
     for warning in warnings:
         report.note(f"warning: {warning}")
     directory = config_directory(options)
     stored = await client.store_files(host_files.read(cluster, directory) | addon_files.read(cluster, directory))
-    cluster = addon_files.with_stored(with_sources(cluster, lambda source: stored.get(source, source)), stored)
-    if earlier is not None and overview.cluster is not None:
-        changed = differences(overview.cluster, cluster)
-        if not changed and not file.hosts:
-            report.note(f"resuming: {earlier.title}")
-            return await client.resume(earlier.id, options.ignored)
-        report.note(f"restarting the unfinished bootstrap with new settings: {', '.join(changed) or 'hosts'}")
-    hosts = with_stored_bmcs(file.hosts, await client.store_files(power.read(file.hosts, directory)))
-    request = arguments(options, replace(file, hosts=hosts), cluster, host)
+    return addon_files.with_stored(with_sources(cluster, lambda source: stored.get(source, source)), stored)
+
+
+async def _start(
+    options: InitOptions, file: ClusterFile, host: str, cluster: Cluster, client: Client, report: Reporter
+) -> OperationState:
+    """Store the BMCs' credentials, and start a new bootstrap."""
+    stored = await client.store_files(power.read(file.hosts, config_directory(options)))
+    request = arguments(options, replace(file, hosts=with_stored_bmcs(file.hosts, stored)), cluster, host)
     report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
     return await client.start("bootstrap", request)
 
