@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner, Result
 from kfctl.api import credentials
 from kfctl.bundle import patches
+from kfctl.local import staging
 from kfctl.main import cli
 from kubefort.errors import Unavailable
 from kubefort.firewall import firewalls
@@ -39,6 +40,12 @@ def no_internet(monkeypatch: pytest.MonkeyPatch) -> None:
         return read(url)
 
     monkeypatch.setattr(patches, "_read", only_http)
+
+
+@pytest.fixture(autouse=True)
+def readable_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the fake coordinator read pytest's directory. The real one could only if the tests ran as root."""
+    monkeypatch.setattr(staging, "is_hidden", lambda _: False)
 
 
 @pytest.fixture

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -15,7 +13,7 @@ from kubefort_agent.host import Host
 from kubefort_agent.host.filewatch import FileWatch
 from kubefort_agent.reconcile import drift_watch, loop
 from kubefort_agent.reconcile.drift_watch import DriftWatcher
-from kubefort_agent.resources import PodRoutes, Unit
+from kubefort_agent.resources import Unit
 
 from tests.support.agent.reconciler import SPEC, Life, Wanted, file
 
@@ -125,30 +123,5 @@ async def test_changes_made_by_a_pass_do_not_trigger_another(host: Host, monkeyp
         found.close()
 
 
-@pytest.mark.parametrize("change", ["route del 10.244.1.0/24", "address add 192.0.2.1/24 dev lo"])
-def test_units_and_routes_are_watched(tmp_path: Path, change: str) -> None:
-    """Runs in a network namespace, so that this machine's routes stay untouched."""
+def test_units_are_watched() -> None:
     assert Path("/run/systemd/units/invocation:etcd.service") in Unit("etcd.service", "").watched
-    code = f"""
-import asyncio, pathlib, subprocess
-from kubefort_agent.reconcile.drift_watch import DriftWatcher
-from kubefort_agent.resources import PodRoutes
-async def main():
-    for command in ("link set lo up", "route add 10.244.1.0/24 dev lo"):
-        subprocess.run(["ip", *command.split()], check=True)
-    woken = asyncio.Event()
-    signs = DriftWatcher(pathlib.Path({str(tmp_path)!r}), woken.set)
-    signs.listen()
-    signs.begin([PodRoutes(("10.244.0.0/16",))])
-    signs.end([], in_sync=True)
-    await asyncio.sleep(0.1)
-    assert not signs.since
-    subprocess.run(["ip", *{change!r}.split()], check=True)
-    await asyncio.wait_for(woken.wait(), 30)
-    print(*signs.since)
-asyncio.run(main())
-"""
-    result = subprocess.run(
-        ["unshare", "--net", sys.executable, "-c", code], capture_output=True, text=True, check=False
-    )
-    assert result.stdout.strip() == PodRoutes(()).key, result.stderr

@@ -1,4 +1,4 @@
-"""Files that the leader cannot read where they are. These tests need root."""
+"""Files that the leader cannot read where they are."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The users' kubeconfig entries: added by kfctl, updated and removed by the agent. These tests need root."""
+"""The users' kubeconfig entries: added by kfctl, updated and removed by the agent."""
 
 from __future__ import annotations
 
@@ -24,6 +24,18 @@ from tests.support.agent.binaries import FakeBinaries
 UID = 54321
 RESOURCE = KubectlConfig("https://10.0.0.100:6443")
 OTHER = render("kubernetes", "https://other:6443", "other CA", "other certificate", "other key")
+
+
+@pytest.fixture
+def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBinaries:
+    fakes = FakeBinaries(tmp_path)
+    monkeypatch.setenv("PATH", str(fakes.directory))
+    return fakes
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(root=tmp_path / "root")
 
 
 @pytest.fixture
