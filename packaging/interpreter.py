@@ -111,7 +111,8 @@ async def assemble(machine: str, key: str, tree: Path, scratch: Path) -> list[Co
             target.symlink_to(os.path.relpath(tree / "ssl/cert.pem", target.parent))
         else:
             shutil.copy(path, target)
-    shutil.copytree(sources / "encodings", startup / "encodings")
+    for package in ("encodings", "importlib"):
+        shutil.copytree(sources / package, startup / package)
     shutil.copy(HERE / "runtime/sitecustomize.py", startup)
 
     native = machine == platform.machine()

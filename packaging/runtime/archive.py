@@ -51,10 +51,10 @@ def write(directory: Path, target: Path, cache: Path | None = None) -> None:
     index = {}
     with zipfile.ZipFile(target, "w") as archive:
         for name, source in sources(directory).items():
-            offset, size = add(archive, f"{name}c", HEADER + bytecode(name, source, cache))
+            code = add(archive, f"{name}c", HEADER + bytecode(name, source, cache))
             text = add(archive, name, source, zipfile.ZIP_DEFLATED)
             module = name.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-            index[module] = (name.endswith("/__init__.py"), offset + len(HEADER), size - len(HEADER), *text)
+            index[module] = (name.endswith("/__init__.py"), *code, *text)
         archive.comment = b"%010d%010d" % add(archive, "index", marshal.dumps(index, 2))
 
 

@@ -1,17 +1,19 @@
 """Import modules from the package's archives (see archive.py). The package's Python runs this file when it starts.
 
+With the modules as ordinary files, the package has 6,700 files instead of 240, and dpkg takes 10 s instead of 2 s to
+install it. The goal is 5 s (`make bench-install`).
+
 Unlike zipimport, this importer keeps each archive open. A process that outlives a package upgrade therefore still
 imports the modules of its own version. Extension modules and data files are ordinary files in a directory that is named
 after its contents, so such a process finds the same files or none, but never different ones.
 """
 
-import _imp
 import encodings
+import importlib
 import marshal
 import os
 import sys
-from _frozen_importlib import ModuleSpec
-from _frozen_importlib_external import EXTENSION_SUFFIXES, ExtensionFileLoader, FileFinder, SourceFileLoader
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, FileFinder, ModuleSpec, SourceFileLoader
 
 MODULES = sys.path[-1]
 _INDEX_PLACE = 20  # the archive's comment: the offset and the size of the index, in ten digits each
@@ -27,16 +29,17 @@ class Loader(SourceFileLoader):
         super().__init__(name, path)
         self._descriptor, self._entry = descriptor, entry
 
-    def get_code(self, fullname: str):  # type: ignore[no-untyped-def]
-        code = marshal.loads(os.pread(self._descriptor, self._entry[2], self._entry[1]))
-        _imp._fix_co_filename(code, self.path)  # type: ignore[attr-defined]
-        return code
+    def path_stats(self, path: str) -> dict[str, int]:
+        return {"mtime": 0}  # Python reads no bytecode without this, but the bytecode's header turns the check off
 
-    def get_source(self, fullname: str) -> str:
+    def get_data(self, path: str) -> bytes:
+        if path.endswith(".pyc"):
+            return os.pread(self._descriptor, self._entry[2], self._entry[1])
+        if path != self.path:
+            return super().get_data(path)
         import zlib
-        from importlib.util import decode_source
 
-        return decode_source(zlib.decompress(os.pread(self._descriptor, self._entry[4], self._entry[3]), wbits=-15))
+        return zlib.decompress(os.pread(self._descriptor, self._entry[4], self._entry[3]), wbits=-15)
 
 
 class Archive:
@@ -94,4 +97,5 @@ sys.path_importer_cache.clear()
 # Stop using startup.zip, which zipimport would open again by its name.
 sys.path[:] = [MODULES]
 encodings.__path__[:] = [f"{MODULES}/encodings"]
+importlib.__path__[:] = [f"{MODULES}/importlib"]
 restore_locale()
