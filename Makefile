@@ -13,6 +13,7 @@ OURS := proto agent coordinator tests packaging
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 
 PYTHON := $(BIN)/python
+PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check
 # The interpreter that creates .venv. The distribution's comes first, so that CI uses the one that a newcomer has.
 BASE_PYTHON ?= $(shell for p in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
 	$$p -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))' 2>/dev/null && echo $$p && break; done)
@@ -29,15 +30,19 @@ help: ## List the targets
 .PHONY: setup
 setup: $(READY) ## Create .venv with the development tools and editable installs of Kubefort
 
-$(READY): requirements.txt packaging/requirements.txt packaging/nfpm.txt proto/pyproject.toml agent/pyproject.toml coordinator/pyproject.toml
-	@sh packaging/apt-needs python3=python3 python3-venv=python3-venv git=git
+$(READY): requirements.txt packaging/requirements.txt proto/pyproject.toml agent/pyproject.toml coordinator/pyproject.toml
+	@sh packaging/apt-needs git=git $(if $(BASE_PYTHON),,python3=python3 python3-venv=python3-venv)
 	@python=$(BASE_PYTHON); [ -n "$$python" ] || python=python3; \
-	$$python -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 11) <= v <= (3, 14) else "Python 3.11 to 3.14 is required, found %d.%d; set BASE_PYTHON to another interpreter" % v)'; \
-	[ -x $(PYTHON) ] && $(PYTHON) -c '' 2>/dev/null || { echo "creating $(VENV)"; $$python -m venv --clear $(VENV); }; \
-	echo "installing requirements.txt into $(VENV)"; \
-	$(PYTHON) -m pip install --quiet --disable-pip-version-check --no-compile -r requirements.txt; \
-	$(PYTHON) -m pip install --quiet --disable-pip-version-check --require-hashes -r packaging/nfpm.txt; \
-	$(PYTHON) -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e proto -e agent -e coordinator
+	$$python -c 'import sys; v = sys.version_info[:2]; sys.exit(None if (3, 11) <= v <= (3, 14) else "Python 3.11 to 3.14 is required, found %d.%d; set BASE_PYTHON to another interpreter" % v)' && \
+	{ $(PYTHON) -c '' 2>/dev/null || { echo "creating $(VENV)"; $$python -m venv --clear $(VENV); }; }
+	@echo "installing requirements.txt into $(VENV)"
+	@$(PIP_INSTALL) --no-compile -r requirements.txt
+	@$(PIP_INSTALL) --no-deps --no-build-isolation -e proto -e agent -e coordinator
+	@touch $@
+
+# Only the packages need nfpm, and its hashes are those of Linux.
+$(BIN)/nfpm: packaging/nfpm.txt $(READY)
+	@$(PIP_INSTALL) --require-hashes -r $<
 	@touch $@
 
 .PHONY: apt-unit apt-test
@@ -64,11 +69,17 @@ generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, reference page
 schema-baseline: $(READY) ## Accept the current documents and .proto files as the compatibility baseline
 	@$(PYTHON) packaging/schemas.py reset-baseline
 
+.PHONY: pins
+pins: $(READY) ## Record the hashes of the versions in packaging/requirements.txt in packaging/wheels.txt
+	@$(PIP_INSTALL) uv==0.14.0
+	@$(BIN)/uv pip compile --quiet --no-deps --no-annotate --generate-hashes --custom-compile-command 'make pins' \
+		packaging/requirements.txt --output-file packaging/wheels.txt
+
 .PHONY: packages deb repo
-packages: $(READY) ## Build the .deb and .rpm packages and their SBOMs into dist/, for amd64 and arm64
+packages: $(BIN)/nfpm ## Build the .deb and .rpm packages and their SBOMs into dist/, for amd64 and arm64
 	@$(PYTHON) packaging/build.py
 
-deb: $(READY) ## Build only the .deb for this machine, which the tests and the demo install
+deb: $(BIN)/nfpm ## Build only the .deb for this machine, which the tests and the demo install
 	@$(PYTHON) packaging/build.py --native-deb
 
 repo: packages ## Make signed apt and dnf repositories in build/repo; variable: KUBEFORT_SIGNING_KEY

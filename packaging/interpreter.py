@@ -129,7 +129,11 @@ async def assemble(machine: str, key: str, tree: Path, scratch: Path) -> list[Co
 
 async def ensure(machine: str) -> Interpreter:
     """Return the cached tree for an architecture (`uname -m`), assembling it if necessary. Raises KubefortError."""
-    inputs = [*map(str, conda.pinned(machine)), *wheels.pinned(), *((HERE / name).read_text() for name in RECIPE)]
+    inputs = [
+        *map(str, conda.pinned(machine)),
+        wheels.PINS.read_text(),
+        *((HERE / name).read_text() for name in RECIPE),
+    ]
     key = hashlib.sha256("\0".join(inputs).encode()).hexdigest()[:12]
     target = cache() / f"python-{machine}-{key}"
     (cache() / "downloads").mkdir(parents=True, exist_ok=True)

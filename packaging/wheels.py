@@ -1,4 +1,4 @@
-"""Download, unpack and describe the wheels that requirements.txt pins."""
+"""Download, unpack and describe the wheels that wheels.txt pins."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from packaging.licenses import InvalidLicenseExpression, canonicalize_license_ex
 from sbom import Component
 
 HERE = Path(__file__).resolve().parent
-REQUIREMENTS = HERE / "requirements.txt"
+PINS = HERE / "wheels.txt"
 # manylinux_2_28 is the glibc of Debian 10, Ubuntu 20.04 and EL 8; some wheels use the older tags.
 PLATFORMS = ("manylinux_2_28", "manylinux_2_26", "manylinux_2_17", "manylinux2014")
 EXCLUDED_DIRECTORIES = frozenset({"tests", "SelfTest", "__pycache__", "example", "example2", "standard_registries"})
@@ -33,10 +33,10 @@ LICENSES = {
 """SPDX expressions for the wheels that state their license in other words."""
 
 
-def pinned() -> list[str]:
-    """Return the requirements in requirements.txt, without comments."""
-    lines = (line.split("#")[0].strip() for line in REQUIREMENTS.read_text().splitlines())
-    return [line for line in lines if line]
+def pinned(path: Path = PINS) -> dict[str, list[str]]:
+    """Return {"name==version": its --hash options} for a requirements file. Names are in lower case, with hyphens."""
+    lines = (line.split("#")[0].split() for line in path.read_text().replace("\\\n", " ").splitlines())
+    return {words[0].lower().replace("_", "-"): words[1:] for words in lines if words}
 
 
 def wanted(entry: str) -> bool:
@@ -87,12 +87,12 @@ def describe(wheel: Path) -> Component:
 
 
 async def download(python: str, machine: str, directory: Path) -> list[Path]:
-    """Download exactly the pinned wheels for a Python version and an architecture, without dependencies."""
+    """Download exactly the pinned wheels for a Python version and an architecture. pip verifies their hashes."""
     await run(
         *(sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--no-deps"),
         *("--only-binary=:all:", "--implementation", "cp", "--python-version", python),
         *(word for platform in PLATFORMS for word in ("--platform", f"{platform}_{machine}")),
-        *("--dest", str(directory), *pinned()),
+        *("--dest", str(directory), "--require-hashes", "--requirement", str(PINS)),
         timeout=1800,
     )
     return sorted(directory.glob("*.whl"))

@@ -175,7 +175,7 @@ def test_the_sbom_is_valid_and_complete(root: Path) -> None:
     text = (root / "usr/share/kubefort/sbom.cdx.json").read_text()
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
     listed = {each["name"]: each["version"] for each in json.loads(text)["components"]}
-    assert dict(line.lower().replace("_", "-").split("==") for line in wheels.pinned()).items() < listed.items()
+    assert dict(pin.split("==") for pin in wheels.pinned()).items() < listed.items()
     assert listed["python"] == python(root, "import platform; print(platform.python_version())").strip()
     assert listed["openssl"] == python(root, "import ssl; print(ssl.OPENSSL_VERSION)").split()[1]
 

@@ -20,7 +20,7 @@ def test_a_target_installs_its_tools_first(target: str, tools: set[str]) -> None
 
 
 def test_the_demo_first_names_every_package_that_it_installs() -> None:
-    command = ["make", "--dry-run", "--always-make", "--no-print-directory"]
+    command = ["make", "--dry-run", "--always-make", "--no-print-directory", "BASE_PYTHON="]  # as without Python
     demo, setup = (subprocess.check_output([*command, each], cwd=REPOSITORY, text=True) for each in ("demo", "setup"))
     assert demo.splitlines()[0] == "cat tests/tools/demo.txt"
     packages = {*machine.TOOLS.values(), *re.findall(r"=(\S+)", re.findall(r"apt-needs .*", setup)[0])}

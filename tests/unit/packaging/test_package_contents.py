@@ -17,11 +17,13 @@ from kubefort_agent.service.config import AgentConfig, load
 from packaging.requirements import Requirement
 
 import build
+import conda
 import wheels
 
 PACKAGING = Path(build.HERE)
 CONFIG: dict[str, Any] = yaml.safe_load((PACKAGING / "nfpm.yaml").read_text())
 SCRIPTS = sorted((PACKAGING / "scripts").iterdir())
+SHA256 = "[0-9a-f]{64}"
 
 
 def unit(name: str) -> configparser.ConfigParser:
@@ -122,3 +124,18 @@ def test_pinned_list_matches_the_dependencies_exactly() -> None:
     ours = {"kubefort-proto", "kubefort-agent", "kubefort-coordinator"}
     unused = {"setuptools", "tzdata"}
     assert needed - ours - unused == {canonical(line.split("==")[0]) for line in wheels.pinned()}
+
+
+def test_every_shipped_wheel_is_pinned_by_hash() -> None:
+    pins = wheels.pinned()
+    assert pins.keys() == wheels.pinned(PACKAGING / "requirements.txt").keys(), "run `make pins`"
+    assert [
+        pin for pin, hashes in pins.items() if not re.fullmatch(f"(--hash=sha256:{SHA256})+", "".join(hashes))
+    ] == []
+
+
+@pytest.mark.parametrize("machine", build.MACHINES)
+def test_the_shipped_python_is_pinned_by_hash(machine: str) -> None:
+    pins = conda.pinned(machine)
+    assert any("/python-" in pin.path for pin in pins)
+    assert [pin.path for pin in pins if not re.fullmatch(SHA256, pin.sha256)] == []
