@@ -111,7 +111,8 @@ async def assemble(machine: str, key: str, tree: Path, scratch: Path) -> list[Co
             target.symlink_to(os.path.relpath(tree / "ssl/cert.pem", target.parent))
         else:
             shutil.copy(path, target)
-    shutil.copytree(sources / "encodings", startup / "encodings")
+    for package in ("encodings", "importlib"):
+        shutil.copytree(sources / package, startup / package)
     shutil.copy(HERE / "runtime/sitecustomize.py", startup)
 
     native = machine == platform.machine()
@@ -128,7 +129,11 @@ async def assemble(machine: str, key: str, tree: Path, scratch: Path) -> list[Co
 
 async def ensure(machine: str) -> Interpreter:
     """Return the cached tree for an architecture (`uname -m`), assembling it if necessary. Raises KubefortError."""
-    inputs = [*map(str, conda.pinned(machine)), *wheels.pinned(), *((HERE / name).read_text() for name in RECIPE)]
+    inputs = [
+        *map(str, conda.pinned(machine)),
+        wheels.PINS.read_text(),
+        *((HERE / name).read_text() for name in RECIPE),
+    ]
     key = hashlib.sha256("\0".join(inputs).encode()).hexdigest()[:12]
     target = cache() / f"python-{machine}-{key}"
     (cache() / "downloads").mkdir(parents=True, exist_ok=True)
