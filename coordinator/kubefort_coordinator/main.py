@@ -11,9 +11,6 @@ import signal
 import sys
 from pathlib import Path
 
-from kubefort_coordinator.features.power.lost_quorum import local_power
-from kubefort_coordinator.features.registry import FEATURES
-
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
@@ -36,6 +33,8 @@ from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_datab
 from kubefort_coordinator.features.backups import backup, backup_file, snapshots
 from kubefort_coordinator.features.etcd_repair import etcd_status
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
+from kubefort_coordinator.features.power.lost_quorum import local_power
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 

@@ -54,14 +54,16 @@ CORES = (
     Core(
         "quorum guard",
         "coordinator/kubefort_coordinator/core/clients/etcd/quorum.py",
-        "coordinator/clients/etcd/test_quorum.py",
+        "coordinator/core/clients/etcd/test_quorum.py",
     ),
     Core(
         "versions", "proto/kubefort/model/versions.py", "shared/model/test_versions.py shared/kubeadm/test_upgrades.py"
     ),
     Core("skew", "proto/kubefort/kubeadm/upgrades.py", "shared/kubeadm/test_upgrades.py"),
     Core(
-        "phase runner", "coordinator/kubefort_coordinator/core/engine/runner.py", "coordinator/engine/test_runner*.py"
+        "phase runner",
+        "coordinator/kubefort_coordinator/core/engine/runner.py",
+        "coordinator/core/engine/test_runner*.py",
     ),
     Core("resources' diffs", "agent/kubefort_agent/resources/*.py", "agent/resources/test_*.py", "diff"),
 )

@@ -1,1 +1,1 @@
-"""One directory for each feature. Its `feature.py` says what it adds to the core, and `registry.py` lists them all."""
+"""One directory for each feature. A `feature.py` says what one adds to the core, and `registry.py` lists those."""

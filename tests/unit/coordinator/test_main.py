@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -40,3 +42,13 @@ def test_run_before_setup_suggests_kfctl_init(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr("sys.argv", ["kubefort-coordinator", "--state-dir", str(tmp_path), "run", *ports])
     with pytest.raises(SystemExit, match="not set up\nrun `kfctl init`"):
         main()
+
+
+def test_grpc_is_silenced_before_it_is_imported() -> None:
+    script = """
+import os, sys
+os.environ.pop("GRPC_VERBOSITY", None)
+sys.addaudithook(lambda event, about: event == "import" and about[0] == "grpc" and print(os.getenv("GRPC_VERBOSITY")))
+import kubefort_coordinator.main
+"""
+    assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "NONE\n"

@@ -47,7 +47,7 @@ class Terms:
     ) -> None:
         """Compare the term and generation in an agent's hello with the published spec.
 
-        `held` is the host's spec, or None if it has none or it cannot be decoded. Terms does not depend on it.
+        `held` is the host's spec, or None if it has none or it cannot be decoded. The result does not depend on it.
         `routes` has the version and digest of its route table.
         Raises Refused if the host has a higher term, which means that this coordinator has been superseded.
 

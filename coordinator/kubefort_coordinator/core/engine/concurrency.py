@@ -62,7 +62,7 @@ UPGRADE = replace(ROLLING, name="upgrade", exclusive=(*ROLLING.exclusive, "cordo
 VIP = Needs("vip", ("vip",), ("cluster",), yields_to=Urgency.REMOVAL, lasts=Time.SECONDS)
 CORDON = Needs("cordon", ("host/cordon",), ("cluster", "host", "cordons"), urgency=Urgency.CORDON, lasts=Time.SECONDS)
 DRAIN = replace(CORDON, name="drain", yields_to=Urgency.CORDON, lasts=Time.MINUTES)
-LABEL = Needs("label", ("host/labels",), ("cluster", "host"), lasts=Time.SECONDS)
+LABEL = Needs("label", ("host/labels",), ("cluster", "host"), lasts=Time.SECONDS, waits=Time.HOURS)
 RESTORE = Needs("restore", ("cluster", "members"), urgency=Urgency.RESTORE, yields_to=None, waits=Time.SECONDS)
 
 

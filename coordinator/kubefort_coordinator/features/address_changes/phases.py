@@ -100,7 +100,7 @@ class WaitForAddresses(BatchPhase):
         return f"Wait for {format_names(self.hosts)} to be healthy at the new address"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        outcome = await wait_concurrently(self.hosts, lambda name: _arrived(coordinator, name), self.finished, 1.0)
+        outcome = await wait_concurrently(self.hosts, lambda name: _not_arrived(coordinator, name), self.finished, 1.0)
         hosts = map(coordinator.records.require_host, self.hosts)
         kept = [host for host in hosts if host.previous_addresses and not has_left(coordinator, host)]
         notes = (
@@ -109,7 +109,7 @@ class WaitForAddresses(BatchPhase):
         return Done("\n".join(notes)) if isinstance(outcome, Done) else outcome
 
 
-async def _arrived(coordinator: Coordinator, name: str) -> str:
+async def _not_arrived(coordinator: Coordinator, name: str) -> str:
     host = coordinator.records.require_host(name)
     wait = host_health.health_blocker(coordinator, name)
     if not wait and host.role == CONTROL_PLANE:

@@ -138,7 +138,7 @@ async def check(coordinator: Coordinator, host: HostRecord, *, bmc_only: bool = 
     """Read the host's BMC and, at the same time, have it probed and ask etcd."""
     if bmc_only:
         return Checks(power=await _read_bmc(coordinator, host))
-    asked = witnesses.probe(coordinator, host), _read_bmc(coordinator, host), _quorum(coordinator, host)
+    asked = witnesses.probe(coordinator, host), _read_bmc(coordinator, host), _quorum_blocker(coordinator, host)
     testimony, reading, blocker = await asyncio.gather(*asked)
     if testimony.life == "alive":
         absence_of(coordinator, host.name).alive_at = coordinator.monotonic()
@@ -160,7 +160,7 @@ async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
     return reading
 
 
-async def _quorum(coordinator: Coordinator, host: HostRecord) -> str:
+async def _quorum_blocker(coordinator: Coordinator, host: HostRecord) -> str:
     """Return why etcd has no quorum without the host, or "". Its own member is not asked, which would time out."""
     if host.etcd is None:
         return ""

@@ -256,7 +256,7 @@ class RebootNodes(BatchPhase):
 
     async def _finish(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
         try:
-            wait = await self._health(coordinator, name, state)
+            wait = await self._health_blocker(coordinator, name, state)
         except Unavailable as error:
             wait = error.message
         status = _status(coordinator, name)
@@ -267,7 +267,7 @@ class RebootNodes(BatchPhase):
         unresolved = tuple(each for each in status.reboot_required if state.boot_id or each in state.unresolved)
         return _save(coordinator, name, replace(state, step="done", unresolved=unresolved, ended=coordinator.clock()))
 
-    async def _health(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
+    async def _health_blocker(self, coordinator: Coordinator, name: str, state: RebootState) -> str:
         version = running_version(coordinator.records.require_cluster(), coordinator.records.require_host(name))
         if wait := await host_health.node_blocker(coordinator, name, version):
             return wait

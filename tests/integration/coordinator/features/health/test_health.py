@@ -216,7 +216,7 @@ async def test_everything_that_could_not_be_checked_is_reported(
         raise Unavailable("no API server responds")
 
     await bootstrap(running)
-    monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 1.0)  # w-1 must answer in this time
     monkeypatch.setattr(running.fakes.kubernetes, "get", unavailable)
     running.world.host_named("cp-1").health = None
     assert await reasons(running) == [
