@@ -31,7 +31,7 @@ from kubefort.model.log import LogLine, LogQuery
 from kubefort.model.operation import OperationState, PhaseState, Plan
 from kubefort.model.overview import Overview
 from kubefort.model.power import PowerReading
-from kubefort.model.restore import RestorePlan
+from kubefort.model.restore import RestorePlan, StoredState
 from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
@@ -108,6 +108,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/agent-ledger": tuple[Entry, ...],
     "files/backup-receipt": Receipt,
     "files/restore-plan": RestorePlan,
+    "files/stored-state": StoredState,
     "files/bundle-manifest": Manifest,
     "files/cluster": ClusterFile,
     "files/coordinators": Coordinators,

@@ -20,7 +20,7 @@ from kubefort.model import document
 from kubefort.model.etcd_status import EtcdStatus
 from kubefort.model.overview import SnapshotOverview
 from kubefort.model.power import PowerReading
-from kubefort.model.restore import RestorePlan, RestoreRequest
+from kubefort.model.restore import RestorePlan, RestoreRequest, StoredState
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
@@ -110,6 +110,15 @@ def parser() -> argparse.ArgumentParser:
         "The passphrase or age private key, and then the request, are read from standard input. The output is JSON.",
     )
 
+    command = add_command("describe", "Describe the state on this host for `kfctl restore`.", "The output is JSON.")
+    command.add_argument(
+        "--backup",
+        default="",
+        metavar="SOURCE",
+        help="Unpack this backup into the empty state directory first. Its secret is read from standard input.",
+    )
+    command.add_argument("--s3-endpoint", default="", metavar="URL", help="URL of the store, for a backup in S3.")
+
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
 
     add_command("etcd-status", "Ask the etcd members for their status without a leader.", "The output is JSON.")
@@ -145,6 +154,17 @@ def prepare_restore(state_dir: Path, secret: str, request: RestoreRequest) -> Re
     files.make_directory(state_dir, 0o700)
     with audit.local_command(state_dir, "Restore", file=request.source):
         return asyncio.run(restore_cluster.prepare(state_dir, request, secret))
+
+
+def describe_state(state_dir: Path, source: str = "", s3_endpoint: str = "") -> StoredState:
+    """Describe the backup `source`, or else a copy of the state in `state_dir`."""
+    if source:
+        return asyncio.run(restore_cluster.describe_backup(state_dir, source, s3_endpoint, _read_secret()))
+    with (
+        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
+        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
+    ):
+        return restore_cluster.describe(coordinator)
 
 
 def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
@@ -257,6 +277,9 @@ def main() -> None:
             print(document.encode(prepare_restore(arguments.state_dir, secret, request)).decode())
         elif arguments.command == "restore":
             print(restore_backup(arguments.state_dir, arguments.file, _read_secret(), arguments.address))
+        elif arguments.command == "describe":
+            found = describe_state(arguments.state_dir, arguments.backup, arguments.s3_endpoint)
+            print(document.encode(found).decode())
         elif arguments.command == "power":
             work = local_power(arguments.state_dir, arguments.host, on=arguments.on, force=arguments.force)
             print(document.encode(asyncio.run(work)).decode())

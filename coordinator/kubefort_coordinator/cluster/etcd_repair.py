@@ -7,7 +7,7 @@ from itertools import takewhile
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import CrashSignature, explain
 from kubefort.model.etcd_copies import LIMIT_REACHED
-from kubefort.model.etcd_operation import DefragmentEtcdArguments, RebuildEtcdArguments
+from kubefort.model.etcd_operation import STOP_PHASE, DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
 from kubefort.system.paths import ETCD_DATA
 
@@ -22,9 +22,6 @@ RETRY_INTERVAL_S = {"failed": 600.0, "succeeded": 3600.0}
 
 Data that is corrupt again within an hour points to a bad disk, and a database that is full again holds too much data.
 A repair that an operator aborted or paused is never repeated."""
-
-STOP_PHASE = "stop-control-planes"
-"""The first phase of a restore that stops something."""
 
 
 def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:

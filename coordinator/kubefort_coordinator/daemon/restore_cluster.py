@@ -19,7 +19,7 @@ from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model import document
 from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
-from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
+from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest, StoredState
 from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
 from kubefort.model.versions import parse
 from kubefort.system import files
@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.api import claims
 from kubefort_coordinator.api.enrolment import check_families, check_unique
-from kubefort_coordinator.cluster import backup_file, bundle_admission, snapshots, snapshots_s3
+from kubefort_coordinator.cluster import backup_coverage, backup_file, bundle_admission, snapshots, snapshots_s3
 from kubefort_coordinator.cluster.addons import content
 from kubefort_coordinator.context import Coordinator
 from kubefort_coordinator.daemon import backup
@@ -43,6 +43,7 @@ from kubefort_coordinator.util.text import format_names
 
 PAUSE_S = 7 * 86400.0
 """How long workers stay paused if the bundle is not the one that they run."""
+_DOWNLOAD = "download"
 _PAUSED = (
     "the bundle has other files than the workers run, so the workers are paused for 7 days; pass the original bundle "
     "instead, or afterwards run `kfctl node unpause HOST` for one worker at a time"
@@ -51,20 +52,13 @@ _PAUSED = (
 
 async def prepare(directory: Path, request: RestoreRequest, secret: str) -> RestorePlan:
     """Fill the empty `directory`, and verify the snapshot and the bundles. Raises KubefortError."""
-    file, download = Path(request.source), directory / "download"
-    name = request.source
-    if request.source.startswith("s3://"):
-        file, name = download, await snapshots_s3.download_backup(request.source, request.s3_endpoint, download)
-    try:
-        contents = backup_file.read_state(file, secret)
-    except InvalidInput as error:  # the operator does not know the path of a download
-        raise InvalidInput(error.message.replace(str(file), name), error.hint) from error
+    file, name, contents = await _read(directory, request.source, request.s3_endpoint, secret)
     require_disk_space(directory, 3 * sum(map(len, contents.values())), "unpacking the backup")
     old_coordinator = backup.restore(contents, directory, request.facts.address)
     with contextlib.closing(Coordinator(directory)) as coordinator:
         old = coordinator.records.require_bootstrapped_cluster().cluster
         snapshot = _take_snapshot(coordinator, file, contents.get(backup_file.SNAPSHOT_RECORD))
-        files.remove(download)
+        files.remove(directory / _DOWNLOAD)
         if snapshot is not None:
             await _require_intact(coordinator, snapshot, name)
         planes = coordinator.records.control_plane_hosts()
@@ -80,9 +74,7 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         notes = (f"the backup is {name}", *_consequences(coordinator, old, snapshot, lost, host))
         addresses = {old_coordinator, *(each.address for each in planes)}
         spec = coordinator.publisher.spec(host.name)
-        ca = coordinator.credentials.ca  # an external etcd may still run at the address of a lost host
-        signers = (ca("kubernetes"), *(() if old.external_etcd else (ca("etcd"),)))
-        cas = "\n".join((coordinator.pki.fleet_bundle, *(each.certificate for each in signers)))
+        cas = _cas(coordinator)
         plan = RestorePlan(request, tuple(sorted(addresses)), cas, workers, notes, spec, cluster.trusted_keys)
         given = {read_manifest(Path(each)).kubernetes_version for each in request.bundles}
         if missing := {cluster.kubernetes_version, *host.overrides.values()} - given:
@@ -101,6 +93,47 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         return replace(plan, consequences=notes, spec=spec, operation=state.id, steps=steps)
 
 
+async def describe_backup(directory: Path, source: str, s3_endpoint: str, secret: str) -> StoredState:
+    """Unpack a backup into the empty `directory`, and describe its state. Raises KubefortError."""
+    _, _, contents = await _read(directory, source, s3_endpoint, secret)
+    former = backup.restore(contents, directory, "127.0.0.1")
+    with contextlib.closing(Coordinator(directory)) as coordinator:
+        return replace(describe(coordinator), address=former)
+
+
+def describe(coordinator: Coordinator) -> StoredState:
+    """Return what `kfctl restore` must know about a coordinator that is down. Raises Refused without a cluster."""
+    records, last = coordinator.records, backup_coverage.last_backup(coordinator.directory, coordinator.records)
+    return StoredState(
+        address=records.settings().address,
+        control_planes={each.name: each.address for each in records.control_plane_hosts()},
+        cas=_cas(coordinator),
+        replicated=bool(records.require_cluster().store_epoch),
+        unconfirmed=records.is_unconfirmed(),
+        snapshots=tuple(each.name for each in records.snapshots()),
+        saved=last.created if last else 0.0,
+    )
+
+
+async def _read(directory: Path, source: str, s3_endpoint: str, secret: str) -> tuple[Path, str, dict[str, bytes]]:
+    """Return the file of a backup, its name for messages, and the files of its state."""
+    file, name = Path(source), source
+    if source.startswith("s3://"):
+        file = directory / _DOWNLOAD
+        name = await snapshots_s3.download_backup(source, s3_endpoint, file)
+    try:
+        return file, name, backup_file.read_state(file, secret)
+    except InvalidInput as error:  # the operator does not know the path of a download
+        raise InvalidInput(error.message.replace(str(file), name), error.hint) from error
+
+
+def _cas(coordinator: Coordinator) -> str:
+    ca = coordinator.credentials.ca  # an external etcd may still run at the address of a lost host
+    is_external = coordinator.records.require_cluster().cluster.external_etcd
+    signers = (ca("kubernetes"), *(() if is_external else (ca("etcd"),)))
+    return "\n".join((coordinator.pki.fleet_bundle, *(each.certificate for each in signers)))
+
+
 def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None) -> SnapshotRecord | None:
     """Replace the records of snapshots, whose files are lost, with the one in the backup. None for an external etcd."""
     for each in coordinator.records.snapshots():
@@ -110,7 +143,7 @@ def _take_snapshot(coordinator: Coordinator, file: Path, described: bytes | None
     if described is None:
         raise Refused(
             "the backup contains no etcd snapshot, because etcd was down when it was made",
-            "use another backup; to restore only the coordinator, run `kfctl coordinator restore`",
+            "use another backup; this one can restore only the coordinator, if a control-plane host has survived",
         )
     record = document.decode(described, SnapshotRecord, "the backup's snapshot record")
     snapshots.check_syntax(record.name)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from kubefort.model.document import Document
 
+STOP_PHASE = "stop-control-planes"
+"""The first phase of a restore that stops something."""
+
 
 class RebuildEtcdArguments(Document, frozen=True):
     """Rebuild a host's etcd member from the other members. With `force`, do so even if the member is healthy."""

@@ -1,4 +1,4 @@
-"""What `kfctl restore` asks of `kubefort-coordinator prepare-restore`, what it gets back, and the operation."""
+"""What `kfctl restore` asks of `kubefort-coordinator`, what it gets back, and the operation."""
 
 from __future__ import annotations
 
@@ -8,6 +8,27 @@ from kubefort.model.status import Facts
 
 PLAN = "restore.json"
 """The name of the RestorePlan in the directory of the restored coordinator."""
+
+
+class StoredState(Document, frozen=True):
+    """What the coordinator state on a host or in a backup says about its cluster.
+
+    Attributes:
+        address: The address of the coordinator that wrote it.
+        control_planes: Name → address.
+        cas: The certificates (PEM) of the CAs that signed those of the control plane and the coordinator.
+        replicated: Every control-plane host had a copy of the state.
+        unconfirmed: The state was restored from a backup, and is not confirmed yet.
+        saved: The Unix time of the last backup, or 0.
+    """
+
+    address: str
+    control_planes: dict[str, str]
+    cas: str
+    replicated: bool = False
+    unconfirmed: bool = False
+    snapshots: tuple[str, ...] = ()
+    saved: float = 0.0
 
 
 class RestoreRequest(Document, frozen=True):

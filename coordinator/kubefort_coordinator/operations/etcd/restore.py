@@ -13,7 +13,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint, split_endpoint
 from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.etcd_operation import RestoreArguments
+from kubefort.model.etcd_operation import STOP_PHASE, RestoreArguments
 from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
 
 from kubefort_coordinator.clients.etcd.snapshot_contents import ca_digests
@@ -102,7 +102,7 @@ def _require_connected(coordinator: Coordinator, hosts: tuple[str, ...]) -> None
     if disconnected:
         raise Refused(
             f"{', '.join(disconnected)} disconnected after the restore started; nothing was stopped",
-            "re-run `kfctl etcd restore` to continue with the remaining hosts",
+            "re-run `kfctl restore` to continue with the remaining hosts",
         )
 
 
@@ -122,7 +122,7 @@ class SaveCurrentData(Phase):
             record = await snapshots.create(coordinator, series=BEFORE_RESTORE)
         except KubefortError as error:
             return Done(f"the current data is kept only in /var/lib/etcd/member.before-*: {error.message}")
-        return Done(f"to undo this restore, run `kfctl etcd restore {record.name} --discard-current-data`")
+        return Done(f"to undo this restore, run `kfctl restore --snapshot {record.name} --discard-current-data`")
 
 
 @dataclass(frozen=True)
@@ -172,7 +172,7 @@ class StopControlPlanes(Phase):
     """
 
     hosts: tuple[str, ...] = ()
-    name: ClassVar[str] = etcd_repair.STOP_PHASE
+    name: ClassVar[str] = STOP_PHASE
 
     @property
     def title(self) -> str:
