@@ -16,9 +16,9 @@ from kfctl.local import disks
 from kfctl.output.formatting import print_result
 
 _NEXT = {
-    "coordinator": "if this was the only coordinator, run `kfctl coordinator restore BACKUP`",
+    "coordinator": "if this was the only coordinator, run `kfctl restore BACKUP`",
     "state": "run `kfctl node readmit {host}` on a control-plane host, and the command that it prints on this host",
-    "config": "run `kfctl reconnect ADDRESS` with the coordinator's address",
+    "config": "run `kfctl address reconnect ADDRESS` with the coordinator's address",
 }
 
 

@@ -147,7 +147,7 @@ def _settings(text: str, own: Path | None) -> ClusterFile:
         hint = f"{EDIT}; change other settings with `kfctl apply` after the adoption"
         raise InvalidInput(f"{own}: {', '.join(other)} must match the running cluster", hint)
     if any(each.run_mode != "static-pod" for each in file.components.values()):
-        raise InvalidInput(f"{own}: cannot change runMode during adoption", "run `kfctl convert` after the adoption")
+        raise InvalidInput(f"{own}: cannot change runMode during adoption", "change it with `kfctl apply` afterwards")
     return file
 
 

@@ -132,7 +132,7 @@ async def _without_coordinator(error: KubefortError) -> list[Problem]:
         elif down is None:
             command += (
                 "\nkfctl etcd defrag    # if a member has the alarm NOSPACE"
-                "\nkfctl etcd restore --from-host HOST --dry-run    # only if the other members have lost their data"
+                "\nkfctl restore --dry-run    # only if members have lost their data"
             )
     unavailable = Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "; ".join(filter(None, why)), command)
     return [*filter(None, [down]), unavailable]
@@ -154,8 +154,8 @@ async def _own_address() -> list[Problem]:
     if not (old := await lost_address()):
         return []
     command = (
-        "kfctl relocate    # on the coordinator's host, if all hosts were moved to another network\n"
-        "kfctl reconnect ADDRESS    # on each other host, with the coordinator's address"
+        "kfctl address relocate    # on the coordinator's host, if all hosts were moved to another network\n"
+        "kfctl address reconnect ADDRESS    # on each other host, with the coordinator's address"
     )
     return [Problem(Reason.ADDRESS_LOST, f"this host no longer has its address {old}", "", command)]
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import click
 from kubefort.diagnosis.cluster import power_on_hint
-from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import coordinators, document
-from kubefort.model.etcd_operation import DefragmentEtcdArguments, RestoreArguments
+from kubefort.model.etcd_operation import DefragmentEtcdArguments
 from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.fleet import DISCONNECTED, NO_HOSTS, HostQuery
 from kubefort.model.health import Problem, Reason
@@ -26,7 +26,6 @@ from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, this_host
 from kfctl.local.coordinator_setup import is_replica as is_replica
 from kfctl.local.enrolment import stored_spec
-from kfctl.output.formatting import print_result
 
 ELECTION_S = coordinators.ELECTION_S
 PROBE_S = 2.0
@@ -38,26 +37,19 @@ FREE_SPACE_S = 180.0
 
 async def has_leader(config: Path, timeout: float | None = None) -> bool:
     """Return whether a coordinator is the leader, waiting for `timeout` seconds or as long as an election takes."""
-    return await _wait_for(config, lambda _: True, ELECTION_S if timeout is None else timeout)
+    return await wait_for(config, lambda _: True, ELECTION_S if timeout is None else timeout)
 
 
 async def take_over(config: Path, new_address: str = "") -> None:
     """Make this host the only coordinator, using its copy of the state. Raises Refused if it has none."""
-    address = require_local_copy()
-    files.write(paths.FORCE_TAKEOVER, new_address or address, 0o600)
-    await this_host.start_service(coordinator_setup.UNIT, restart=True)
-    await has_leader(config, RECONNECT_S)
-
-
-def require_local_copy() -> str:
-    """Return the address of this host's coordinator. Raises Refused unless it has a copy of the state in etcd."""
-    this_host.require_root("coordinator store")
     known = coordinators.load(paths.COORDINATORS)
     if known is None or not (paths.COORDINATOR / paths.LOCAL_OPERATOR).exists():
         raise Refused(
             "this host has no local copy of the coordinator state in etcd", "run the command on a control-plane host"
         )
-    return known.address
+    files.write(paths.FORCE_TAKEOVER, new_address or known.address, 0o600)
+    await this_host.start_service(coordinator_setup.UNIT, restart=True)
+    await has_leader(config, RECONNECT_S)
 
 
 async def snapshots(config: Path) -> tuple[SnapshotOverview, ...]:
@@ -93,7 +85,7 @@ def lost_quorum(members: Sequence[EtcdMember]) -> Problem | None:
         f"etcd has no quorum: {running} of {len(voters)} members running, {needed} required",
         "until it has, the API is unavailable and no coordinator leads",
         f"kfctl doctor    # on {' and '.join(each.name for each in silent)}, to see why etcd does not respond there\n"
-        'only if their data is lost, follow "Recover from a lost etcd quorum" in the documentation',
+        'only if their data is lost, follow "Restore a cluster" in the documentation',
         tuple(each.host for each in silent if each.host),
     )
 
@@ -113,35 +105,6 @@ async def hosts_down() -> Problem | None:
     return Problem(Reason.HOST_UNREACHABLE, what, why, power_on_hint(down), down)
 
 
-async def restore(
-    config: Path,
-    arguments: RestoreArguments,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-    ask: Callable[[str], None] | None,
-) -> None:
-    """Restore etcd. If none of several coordinators can lead, this host first takes over."""
-    if is_replica() and not await has_leader(config):
-        if arguments.snapshot and arguments.snapshot not in [each.name for each in await _local_snapshots()]:
-            raise InvalidInput(f"snapshot {arguments.snapshot} not found", "run `kfctl etcd snapshot list`")
-        click.echo(
-            "Warning: no coordinator is the leader. Before this host takes over, power off the control-plane hosts "
-            "that it cannot reach: if they have a quorum, the changes that their leader makes are lost.",
-            err=True,
-        )
-        if dry_run:
-            text = "would run the only coordinator on this host, restore etcd, and start the other coordinators again"
-            print_result(output, text, "dry-run")
-            return
-        if ask is not None:
-            ask("Run the only coordinator on this host until etcd works again?")
-        await take_over(config)
-        click.echo("This host runs the only coordinator. Waiting for the agents to connect.", err=True)
-        await _wait_for(config, _all_accounted_for, RECONNECT_S)  # the restore leaves out disconnected hosts
-    await perform(config, "etcd-restore", arguments, timeout, dry_run, output, ask)
-
-
 async def defragment(config: Path, timeout: float, dry_run: bool, output: Output) -> None:
     """Defragment etcd. If it is too full for a coordinator to lead, wait until the coordinators have freed space."""
     end = time.monotonic() + min(timeout, FREE_SPACE_S)
@@ -156,16 +119,13 @@ async def defragment(config: Path, timeout: float, dry_run: bool, output: Output
         await has_leader(config, end - time.monotonic())
 
 
-def _all_accounted_for(overview: Overview) -> bool:
-    return all(host.connected or host.unreachable for host in overview.hosts)
-
-
 async def _local_snapshots() -> tuple[SnapshotOverview, ...]:
     listed = await coordinator_setup.call("cannot read this host's copy of the coordinator state", "snapshots")
     return document.decode(listed, tuple[SnapshotOverview, ...], "the list of snapshots")
 
 
-async def _wait_for(config: Path, ready: Callable[[Overview], bool], seconds: float) -> bool:
+async def wait_for(config: Path, ready: Callable[[Overview], bool], seconds: float) -> bool:
+    """Return whether a leader's overview, which lists the disconnected hosts, becomes `ready` in time."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         with contextlib.suppress(Unavailable):

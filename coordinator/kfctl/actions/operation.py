@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +16,28 @@ from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 from kfctl.output.formatting import echo_json
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
+
+_CANDIDATES = {
+    "pause": (("running",),),
+    "abort": (("running",), ("failed", "paused")),
+    "resume": (("failed", "paused"), ("aborted",)),
+}
+"""The statuses of the operations that a command without an ID can mean, the most likely first."""
+
+
+def only_candidate(operations: Sequence[OperationState], verb: str) -> str:
+    """Return the ID of the operation to pause, abort or resume. Raises Refused if there is none, or several."""
+    current = [each for each in operations if each.status == "running" or (each.resumable and not each.superseded_by)]
+    for statuses in _CANDIDATES[verb]:
+        found = [each for each in current if each.status in statuses]
+        if len(found) == 1:
+            return found[0].id
+        if found:
+            raise Refused(
+                f"found {len(found)} operations to {verb}, expected one",
+                "\n".join(f"kfctl operation {verb} {each.id}    # {each.title}" for each in found),
+            )
+    raise Refused(f"found no operation to {verb}", "run `kfctl operation list` to see all operations")
 
 
 async def watch_operation(config: Path, id: str | None, timeout: float, output: Output) -> None:

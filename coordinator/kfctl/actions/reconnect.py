@@ -1,4 +1,4 @@
-"""The steps of `kfctl reconnect`."""
+"""The steps of `kfctl address reconnect`."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
     """Verify the coordinator at `address`, and point this host's agent and kfctl at it.
 
     A host that has lost its own address does not need an answer: after a move, the coordinator may not serve until
-    `kfctl relocate` has run. The agent verifies the coordinator on every connection, and keeps the previous address.
+    the cluster is relocated. The agent verifies the coordinator on every connection, and keeps the previous address.
     """
     host, port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
     if os.path.exists(config) and not os.path.exists(paths.IDENTITY):
         await _reconnect_operator(config, host, dry_run, output)
         return
-    this_host.require_root("reconnect")
+    this_host.require_root("address reconnect")
     known = enrolment.enrolled()
     if known is None:
         raise Refused("this host has not joined a cluster", "run `kfctl token create` on a control-plane host")
@@ -53,7 +53,7 @@ async def reconnect(config: Path, address: str, wait_s: float, dry_run: bool, ou
         status = "waiting"
         text = (
             f"{name} will use the coordinator at {host}, which does not respond yet: {error.message}\n"
-            f"Run `kfctl relocate` on that host. If {host} is not its address, run this command again."
+            f"Run `kfctl address relocate` on that host. If {host} is not its address, run this command again."
         )
     if dry_run:
         status, text = "dry-run", f"would connect {name} to the coordinator at {host} and restart kubefort-agent"

@@ -1,4 +1,4 @@
-"""The steps of `kfctl relocate`."""
+"""The steps of `kfctl address relocate`."""
 
 from __future__ import annotations
 
@@ -30,11 +30,12 @@ async def relocate(
     ask: Callable[[str], None] | None,
 ) -> None:
     """Make the coordinator on this host reachable at its new address, and then run the operation."""
-    this_host.require_root("relocate")
+    this_host.require_root("address relocate")
     if not os.path.exists(paths.DATABASE) and not leaderless.is_replica():
         raise Refused(
             "this host runs no coordinator",
-            "run `kfctl relocate` on the coordinator's host, and `kfctl reconnect ADDRESS` with its new address here",
+            "run `kfctl address relocate` on the coordinator's host, "
+            "and `kfctl address reconnect ADDRESS` with its new address here",
         )
     address = await _own_address(arguments.address)
     if leaderless.is_replica() and not await leaderless.has_leader(config):

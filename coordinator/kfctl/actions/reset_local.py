@@ -1,4 +1,4 @@
-"""`kfctl reset --local`: reset this host without a coordinator, using the agent's normal cleanup."""
+"""`kfctl reset`: reset this host without a coordinator, using the agent's normal cleanup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from kfctl.local.enrolment import AGENT
 
 async def clean(timeout: float) -> None:
     """Give the agent an "absent" spec, wait until it has removed all its resources, then delete the enrolment."""
-    this_host.require_root("reset --local")
+    this_host.require_root("reset")
     disks.require_data("config", "state")
     await this_host.stop_service(AGENT)
     if _owns_something():

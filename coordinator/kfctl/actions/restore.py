@@ -1,269 +1,237 @@
-"""The steps of `kfctl restore`.
+"""`kfctl restore`: look, decide, ask and act, until nothing is left to restore.
 
-The coordinator's whole directory is prepared and verified under another name. Renaming it is the first change to the
-host. The directory then holds the plan, from which a second run continues.
+Each step follows from the facts alone, so a second run continues where an interrupted one stopped.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
-import ssl
-import tempfile
-from collections.abc import Iterable, Iterator
-from pathlib import Path
-from urllib.parse import urlsplit
+import functools
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 
-from kubefort.errors import KubefortError, Refused, describe
-from kubefort.kubeadm.addresses import API_PORT, canonical, host_port
-from kubefort.model import document
-from kubefort.model.cluster import Cluster
-from kubefort.model.restore import PLAN, RestorePlan, RestoreRequest
-from kubefort.model.status import Check
-from kubefort.system import files, paths
-from kubefort.system.retry import within
-from msgspec.structs import replace
+import click
+from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.model.bundle import read_manifest
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.document import Document
+from kubefort.model.etcd_operation import RestoreArguments
+from kubefort.model.fleet import NO_HOSTS
+from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
+from kubefort.model.overview import Overview
+from kubefort.model.text import printable_lines
 
-from kfctl.actions import backup, bundles
-from kfctl.actions.init import check_host, join_first
-from kfctl.api.client import Client
+from kfctl.actions import backup, bundles, leaderless, restore_cluster, restore_facts
+from kfctl.actions.operation import follow_queue
+from kfctl.actions.restore_cluster import RestoreOptions
+from kfctl.actions.restore_decision import Facts, Refusal, Request, Served, Step, Unserved, decide, found, listed
+from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
-from kfctl.local import coordinator_setup, disks, kubectl, staging, this_host
-from kfctl.local.enrolment import enrolled
-from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
+from kfctl.local import coordinator_setup, disks, this_host
+from kfctl.output.progress import reporter
 
-PROBE_S = 3.0
-EXPIRED = 10
-"""OpenSSL's code for a certificate that has a trusted issuer, but has expired."""
-PORTS = (API_PORT, 2379, paths.ENROLMENT_PORT)
-"""The ports of the API server, etcd and the coordinator."""
+AGENTS_S = 150.0
+"""How long agents may need to find a coordinator at another address, after trying the hosts that are lost."""
 
 
-@dataclasses.dataclass(frozen=True)
-class RestoreOptions:
-    """The arguments of `kfctl restore`. See RestoreRequest. An empty `address` is autodetected."""
+@dataclass
+class Restore:
+    """One run of the command. Call `run` outside the event loop, because a step may download a bundle."""
 
-    operator_config: Path
-    source: str
-    bundles: tuple[Path, ...] = ()
-    identity: Path | None = None
-    address: str = ""
-    vip: str = ""
-    endpoint: str = ""
-    service_addresses: tuple[str, ...] = ()
-    s3_endpoint: str = ""
-    ignored: tuple[str, ...] = ()
+    request: Request
+    options: RestoreOptions
+    sources: Sources
+    timeout: float
+    output: Output
+    yes: bool
+    dry_run: bool
+    _done: list[Step] = field(default_factory=list)
+    _cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
+    def run(self) -> None:
+        """Take every step that is needed. Raises Refused if the operator must act or decide first."""
+        with self._cleanup:
+            while True:
+                facts = asyncio.run(self._look())
+                step = decide(facts, self.request, [each.action for each in self._done])
+                if isinstance(step, Refusal):
+                    click.echo(_section("Found:", [*found(facts)]), err=True)
+                    raise Refused(step.message, step.hint)
+                if step is None:
+                    return self._conclude(facts)
+                if step in self._done:
+                    raise KubefortError(f"this step had no effect: {step.title}", "run `kfctl doctor`")
+                if step.action == "cluster":
+                    return self._restore_cluster(facts, step)
+                asyncio.run(self._take(facts, step))
+                if self.dry_run:
+                    text = "Dry run. Nothing was changed. Any further steps depend on the result of this one."
+                    return reporter(self.output).result(text, status="dry-run", actions=[step.action])
+                self._done.append(step)
 
-def restore(
-    options: RestoreOptions, sources: Sources, timeout: float, output: Output, *, yes: bool, dry_run: bool
-) -> None:
-    """Check, ask and restore, or continue an earlier run. Call this outside the event loop, as for a download."""
-    this_host.require_root("restore")
-    disks.require_data()
-    with (
-        contextlib.closing(reporter(output)) as report,
-        this_host.exclusive_lock("restore", "wait for it to finish, or run `kfctl operation watch`"),
-    ):
-        plan = _earlier(options)
-        if plan is not None and plan.finished:
-            text = "The cluster is already restored on this host, and was not changed."
-            report.result(f"{text} To roll its data back, see `kfctl etcd restore`.", status="unchanged")
-            return
-        if plan is not None and dry_run:
-            report.result("Dry run. The unfinished restore on this host would continue.", status="dry-run")
-            return
-        if plan is None:
-            with _workspace() as work:
-                plan = _prepare(options, sources, work, report, dry_run=dry_run)
-                if dry_run:
-                    _print_dry_run(plan, report)
-                    return
-                report.note("\n  ".join(("all checks have passed; note that:", *plan.consequences)))
-                if not yes:
-                    confirm(f"Restore cluster {plan.spec.cluster.name} on {plan.request.facts.hostname}?")
-                _commit(work, plan)
-        asyncio.run(_finish(plan, options, timeout, report))
+    @functools.cached_property
+    def _secret(self) -> str:
+        return backup.secret_to_decrypt(self.options.identity)
 
-
-def _earlier(options: RestoreOptions) -> RestorePlan | None:
-    """Return the plan of an earlier run, or None on a new host. Raises Refused if the host is in use otherwise."""
-    has_state = paths.DATABASE.exists() or paths.REPLICA.exists()
-    remove = f"`systemctl stop kubefort-coordinator` and `mv {paths.COORDINATOR} {paths.COORDINATOR}.old`"
-    clean = f"run `kfctl reset --local`, {remove}" if has_state else "run `kfctl reset --local`"
-    if has_state and (paths.COORDINATOR / PLAN).exists():
-        plan = document.decode((paths.COORDINATOR / PLAN).read_bytes(), RestorePlan, PLAN)
-        was = plan.request
-        given = (options.source, options.address, options.vip, options.endpoint, options.service_addresses)
-        earlier = (was.source, was.facts.address, was.vip, was.endpoint, was.service_addresses)
-        is_same = all(new == old for new, old in zip(given, earlier, strict=True) if new)
-        if is_same and not (plan.finished and enrolled() is None):  # the host may have been reset since
-            return plan
-        if not plan.finished:
-            raise Refused(
-                "this host has an unfinished restore with another backup or other addresses",
-                f"to continue it, run `kfctl restore {was.source}`; to start over, {clean}",
-            )
-    if has_state or enrolled() is not None:
-        raise Refused(
-            "cannot restore on this host: it already belongs to a cluster",
-            "if a control-plane host has survived, see `kfctl coordinator restore` and `kfctl etcd restore`; "
-            f"otherwise use a new host, or {clean}",
-        )
-    return None
-
-
-@contextlib.contextmanager
-def _workspace() -> Iterator[Path]:
-    """Yield a new directory. Its name is unique, because the child of a killed kfctl may still write to an old one."""
-    for leftover in [*paths.INCOMING.glob("restore-*")]:
-        staging.discard(leftover)
-    files.make_directory(paths.INCOMING, 0o700)
-    work = Path(tempfile.mkdtemp(dir=paths.INCOMING, prefix="restore-"))
-    try:
-        yield work
-    finally:
-        staging.discard(work)
-
-
-def _prepare(options: RestoreOptions, sources: Sources, work: Path, report: Reporter, *, dry_run: bool) -> RestorePlan:
-    """Fill `work` and run all checks. A dry run downloads no bundle, and so skips the checks that need one."""
-    bundles.require_for_this_host(options.bundles)
-    request, secret = asyncio.run(_request(options)), backup.secret_to_decrypt(options.identity)
-    report.note(f"verifying {options.source}")
-    plan = asyncio.run(_call(work, request, secret))
-    if plan.missing_bundles and options.bundles:
-        version = plan.missing_bundles[0]
-        raise Refused(
-            f"the cluster needs the bundle for Kubernetes {version}, and --bundle names another version",
-            f"pass that bundle with --bundle, or omit --bundle to download it; see `kfctl bundle create {version}`",
-        )
-    asyncio.run(_check(plan))
-    if not plan.missing_bundles:
-        return plan
-    bundles.require_download_allowed(replace(plan.spec.cluster, trusted_keys=plan.trusted_keys))
-    if dry_run:
-        return plan
-    for version in plan.missing_bundles:
-        found = bundles.download(
-            replace(plan.spec.cluster, kubernetes_version=version), sources, report, keep=request.bundles
-        )
-        request = replace(request, bundles=(*request.bundles, str(found)))
-    staging.discard(work)
-    plan = asyncio.run(_call(work, request, secret))
-    asyncio.run(_check(plan))
-    return plan
-
-
-async def _request(options: RestoreOptions) -> RestoreRequest:
-    address = await (this_host.check_address(options.address) if options.address else this_host.advertise_address())
-    return RestoreRequest(
-        source=options.source,
-        facts=await this_host.facts(address),
-        networks=await this_host.networks(),
-        bundles=tuple(map(str, options.bundles)),
-        vip=options.vip,
-        endpoint=options.endpoint,
-        service_addresses=options.service_addresses,
-        ignored_checks=options.ignored,
-        s3_endpoint=options.s3_endpoint,
-    )
-
-
-async def _call(work: Path, request: RestoreRequest, secret: str) -> RestorePlan:
-    answer = await coordinator_setup.call(
-        "cannot restore the cluster",
-        *("--state-dir", str(work), "--log-level", "error", "prepare-restore"),
-        stdin=f"{secret}\n{document.encode(request).decode()}\n",
-        timeout=backup.TIMEOUT_S,
-    )
-    return document.decode(answer, RestorePlan, "the output of `kubefort-coordinator prepare-restore`")
-
-
-async def _check(plan: RestorePlan) -> None:
-    """Raise Refused if a preflight check fails, the old control plane still runs, or an external etcd does not."""
-    await check_host(plan.spec, _old_control_plane(plan), _external_etcd(plan.spec.cluster))
-
-
-async def _old_control_plane(plan: RestorePlan) -> list[Check]:
-    facts = plan.request.facts
-    own = {*map(canonical, (facts.address, *facts.addresses))}
-    # A proxy or another network's machine can accept a connection, so only a certificate of this cluster counts.
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_flags = False, ssl.VERIFY_X509_PARTIAL_CHAIN
-    tls.load_verify_locations(cadata=plan.cas)
-    tls.set_alpn_protocols(["h2"])
-    found = await _listening(((each, port) for each in plan.lost if canonical(each) not in own for port in PORTS), tls)
-    message = f"the old control plane still responds at {', '.join(found)}; a restore would create a second cluster"
-    hint = "power those hosts off, or recover with them: see `kfctl coordinator restore` and `kfctl etcd restore`"
-    return [Check("OldControlPlane", "error", message, hint)] if found else []
-
-
-async def _external_etcd(cluster: Cluster) -> list[Check]:
-    urls = [urlsplit(each) for each in cluster.external_etcd]
-    if not urls or await _listening((each.hostname or "", each.port or 443) for each in urls):
-        return []
-    message = f"the external etcd does not respond at {', '.join(cluster.external_etcd)}"
-    return [Check("ExternalEtcd", "error", message, "start or restore it first; Kubefort does not change it")]
-
-
-async def _listening(targets: Iterable[tuple[str, int]], tls: ssl.SSLContext | None = None) -> list[str]:
-    """Return host:port for each target that accepts a TCP connection and, with `tls`, is trusted."""
-
-    async def probe(host: str, port: int) -> str:
+    async def _look(self) -> Facts:
+        config = self.options.operator_config
+        if self._done:  # a coordinator that is switching its store must not be taken for lost
+            await leaderless.has_leader(config, leaderless.RECONNECT_S)
+        elif restore_cluster.is_unfinished():
+            self._claim_this_host()
+            return Unserved(this_host.hostname(), "it may not have started yet", "restoring")
         try:
-            _, writer = await within(PROBE_S, asyncio.open_connection(host, port, ssl=tls))
-        except ssl.SSLCertVerificationError as error:
-            return host_port(host, port) if error.verify_code == EXPIRED else ""
-        except (OSError, TimeoutError):
-            return ""
-        writer.transport.abort()
-        return host_port(host, port)
+            is_replica = leaderless.is_replica()
+            if is_replica and not self._done:
+                await leaderless.has_leader(config)
+            async with connect(config, wait_s=1.0 if is_replica else None) as client:
+                await client.overview(NO_HOSTS)
+        except KubefortError as error:
+            if self._done:
+                raise
+            try:
+                self._claim_this_host()
+            except Refused as refusal:
+                raise Unavailable(f"{error.message}; {refusal.message}", refusal.hint) from error
+            return await restore_facts.from_this_host(
+                error.message, self.options, self.request.lost, lambda: self._secret
+            )
+        async with connect(config) as client:
+            return await restore_facts.from_coordinator(client)
 
-    return list(filter(None, await asyncio.gather(*(probe(*each) for each in targets))))
+    def _claim_this_host(self) -> None:
+        this_host.require_root("restore")
+        disks.require_data("state", "coordinator")
+        self._cleanup.enter_context(this_host.exclusive_lock("restore", "wait for it, or run `kfctl operation watch`"))
+
+    def _restore_cluster(self, facts: Facts, step: Step) -> None:
+        self._announce(facts, step)  # what it loses is known only when the backup has been verified
+        with contextlib.closing(reporter(self.output)) as report:
+            plan = restore_cluster.begin(
+                self.options, self.sources, lambda: self._secret, report, yes=self.yes, dry_run=self.dry_run
+            )
+            if plan is not None:
+                asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
+
+    async def _take(self, facts: Facts, step: Step) -> None:
+        if isinstance(facts, Served):
+            async with connect(self.options.operator_config) as client:
+                return await self._operate(client, facts, step)
+        bundles.require_for_this_host(self.options.bundles)
+        address = await restore_cluster.own_address(self.options) if step.action == "coordinator" else ""
+        if not self._agree(facts, step):
+            return None
+        if step.action == "take-over":
+            await leaderless.take_over(self.options.operator_config)
+        else:
+            await self._start_coordinator(address)
+        click.echo("This host runs the coordinator. Waiting for the agents to connect.", err=True)
+        await leaderless.wait_for(self.options.operator_config, self._agents_are_back, AGENTS_S)
+        return None
+
+    async def _start_coordinator(self, address: str) -> None:
+        """Restore the coordinator at `address`, and start it. Without one, start what an earlier run has restored."""
+        if address:
+            arguments = ("restore", self.options.source, "--address", address)
+            await coordinator_setup.call("cannot restore the coordinator", *arguments, stdin=f"{self._secret}\n")
+        address = address or (await restore_facts.of_this_host()).address
+        await coordinator_setup.coordinator(address, self.options.operator_config)
+        await coordinator_setup.open_ports(address)
+        async with connect(self.options.operator_config) as client:
+            await self._add_bundles(client)
+
+    async def _add_bundles(self, client: Client) -> None:
+        known = {each.kubernetes_version for each in await client.bundles()}
+        for directory in self.options.bundles:
+            if read_manifest(directory).kubernetes_version not in known:
+                await bundles.add(client, directory)
+
+    def _agents_are_back(self, disconnected: Overview) -> bool:
+        return all(
+            each.name in self.request.lost
+            or each.identity != "valid"
+            or (each.unreachable and each.role != CONTROL_PLANE)
+            for each in disconnected.hosts
+        )
+
+    async def _operate(self, client: Client, facts: Served, step: Step) -> None:
+        """Preview an operation, ask, and then start or resume it and follow it."""
+        earlier = facts.unfinished
+        if step.action == "resume" and earlier:
+            if self._agree(facts, step, [each.title for each in earlier.phases if each.status != "done"]):
+                await follow_queue(client, (await client.resume(earlier.id)).id, self.timeout, self.output)
+            return
+        kind, arguments = self._operation(facts, step)
+        phases, warnings = list[str](), list[str]()
+        if step.action != "restore-etcd" or not earlier or earlier.status != "running":  # that one refuses a dry run
+            preview = await client.start(kind, arguments, dry_run=True)
+            phases, warnings = [each.title for each in preview.phases], [*preview.warnings]
+        if step.action == "confirm" and not self.options.bundles and not await client.bundles():
+            warnings.append("the coordinator has no bundle; add --bundle DIR, or run `kfctl bundle add DIR` later")
+        if not self._agree(facts, step, phases, warnings):
+            return
+        await self._add_bundles(client)
+        if id := (await client.start(kind, arguments)).id:
+            await follow_queue(client, id, self.timeout, self.output)
+
+    def _operation(self, facts: Served, step: Step) -> tuple[str, Document]:
+        if step.action == "confirm":
+            return "confirm-restore", ConfirmRestoreArguments()
+        if step.action == "sync":
+            return "force-sync", ForceSyncArguments(step.host)
+        # With the hosts named, the coordinator refuses to go on without one that fails after this look.
+        # A diverged worker gets no new spec, so the restore would wait for it forever.
+        hosts = tuple(name for name in facts.connected if name not in facts.diverged)
+        return "etcd-restore", RestoreArguments(step.host, hosts, self.request.snapshot, self.request.discard)
+
+    def _agree(self, facts: Facts, step: Step, phases: Sequence[str] = (), warnings: Sequence[str] = ()) -> bool:
+        """Say what was found and what follows. Return False in a dry run. Raises Refused if the operator declines."""
+        self._announce(facts, step, phases, warnings)
+        if not self.yes and not self.dry_run:
+            confirm("Continue?")
+        return not self.dry_run
+
+    def _announce(self, facts: Facts, step: Step, phases: Sequence[str] = (), warnings: Sequence[str] = ()) -> None:
+        seen, loses = [*found(facts)], [*step.loses, *warnings]
+        if self.output == "json":
+            values = {"found": seen, "action": step.action, "title": step.title, "steps": phases, "warnings": loses}
+            click.echo(json.dumps({"type": "plan", **values}))
+        if self.output == "text" or not (self.yes or self.dry_run):  # the prompt needs its context
+            parts = [_section("Found:", seen), _section(f"Next: {step.title}.", phases if self.dry_run else ())]
+            click.echo(
+                "\n".join((*parts, *(_section(f"Warning: {each}.", ()) for each in loses))), err=self.output != "text"
+            )
+
+    def _conclude(self, facts: Facts) -> None:
+        assert isinstance(facts, Served)
+        seen, actions = [*found(facts)], [each.action for each in self._done]
+        if actions:
+            text = "The restore is complete."
+        elif facts.silent or facts.with_data("lost", "disk-missing"):
+            text = "Nothing needs a restore, and nothing was changed."
+        else:
+            text = "Nothing is lost, and nothing was changed."
+        if not actions and self.request.backup:
+            text += " The backup was not used."
+        steps = [*_next_steps(facts, has_changed=bool(actions))]
+        text = "\n".join((_section("Found:", seen), _section(f"{text} Next:" if steps else text, steps)))
+        reporter(self.output).result(text, status="restored" if actions else "unchanged", actions=actions, found=seen)
 
 
-def _print_dry_run(plan: RestorePlan, report: Reporter) -> None:
-    steps = [f"Download Kubernetes {each}, and run the remaining checks" for each in plan.missing_bundles]
-    steps += [f"Set up the coordinator on {plan.request.facts.hostname}", *plan.steps]
-    lines = ("\n  ".join(("Dry run. These steps would run:", *steps)), "\n  ".join(("Note that:", *plan.consequences)))
-    report.result("\n".join(lines), status="dry-run", steps=steps, warnings=plan.consequences)
+def _next_steps(facts: Served, *, has_changed: bool) -> Iterator[str]:
+    if facts.diverged:
+        yield "add any hosts that joined after the backup, and run `kfctl apply` with your current cluster.yaml"
+        yield "then run `kfctl restore` again, which offers to revert the hosts that still differ"
+    if facts.silent:
+        yield f"power on {listed(facts.silent)}, or remove each with `kfctl node remove HOST --force --no-drain`"
+    if has_changed or facts.with_data("lost", "disk-missing"):
+        yield "check the cluster with `kfctl doctor`"
+    if has_changed:
+        yield "save a new backup with `kfctl backup FILE`"
 
 
-def _commit(work: Path, plan: RestorePlan) -> None:
-    files.write(work / PLAN, document.encode(plan), 0o600)
-    try:
-        if paths.COORDINATOR.is_dir() and any(paths.COORDINATOR.iterdir()):  # it has no state, but may have keys
-            files.set_aside(paths.COORDINATOR, f"{paths.COORDINATOR.name}.before-restore")
-        work.replace(paths.COORDINATOR)
-    except OSError as error:
-        hint = f"if it is a mount point, mount that file system at {paths.STATE} instead"
-        raise KubefortError(f"cannot replace {paths.COORDINATOR}: {describe(error)}", hint) from error
-    files.sync_directory(paths.STATE)
-
-
-async def _finish(plan: RestorePlan, options: RestoreOptions, timeout: float, report: Reporter) -> None:
-    """Start the coordinator, enrol this host, and follow the operation. Every step can be repeated."""
-    host, address = plan.request.facts.hostname, plan.request.facts.address
-    for directory in map(Path, plan.request.bundles):
-        if directory.parent == paths.INCOMING:
-            staging.discard(directory)
-    report.note(f"setting up the coordinator on {host} at {address}")
-    async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
-        if (await client.operation(plan.operation)).status != "succeeded":
-            await client.resume(plan.operation, options.ignored)
-            await join_first(client, host, address, options.ignored, report)
-            raise_unless_succeeded(await follow(lambda: client.states(plan.operation), report, timeout))
-    await kubectl.set_up(report)
-    files.write(paths.COORDINATOR / PLAN, document.encode(replace(plan, finished=True)), 0o600)
-    lines = [f"The cluster is restored, with {host} as its only control-plane host.", ""]
-    if plan.workers and canonical(address) in map(canonical, plan.lost):
-        lines += ["Surviving workers return by themselves within a few minutes."]
-    elif plan.workers:
-        lines += [f"On each surviving worker:   kfctl reconnect {address}"]
-    lines += ["For each lost worker:       kfctl reset HOST --force"] if plan.workers else []
-    lines += ["Add hosts:                  kfctl token create --role control-plane|worker"]
-    lines += ["Then save a new backup:     kfctl backup FILE"]
-    report.result("\n".join(lines), status="restored", host=host, address=address, workers=plan.workers)
+def _section(heading: str, lines: Sequence[str]) -> str:
+    return printable_lines("\n  ".join((heading, *lines)))

@@ -12,7 +12,7 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.system import files, signatures
 from kubefort.system.signatures import SignedFile
 
-from kfctl.cli.key_options import PASSWORD_VARIABLE
+PASSWORD_VARIABLE = "KUBEFORT_KEY_PASSWORD"  # noqa: S105
 
 
 def public_keys(paths: Iterable[Path]) -> list[str]:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from kubefort.errors import InvalidInput
-from kubefort.model.bundle import Bundle, Manifest, read_bundle
+from kubefort.model.bundle import MANIFEST, Bundle, Manifest, read_bundle
+from kubefort.model.release import SUMS, read_release
 from kubefort.system import untrusted_files
+from kubefort.system.signatures import SignedFile
 
 
 def digest(path: Path) -> tuple[str, int]:
@@ -43,3 +47,34 @@ def verify_files(bundle: Bundle) -> Manifest:
             "copy the bundle again, or recreate it with `kfctl bundle create`",
         )
     return manifest
+
+
+@dataclass(frozen=True)
+class Verified:
+    """A directory whose files match their checksums in `index`, the file that a signature covers."""
+
+    kind: Literal["bundle", "release"]
+    version: str
+    files: int
+    index: SignedFile
+    signer: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} of {'Kubernetes' if self.kind == 'bundle' else 'Kubefort'} {self.version}"
+
+
+def verify_directory(directory: Path, keys: Sequence[str] = ()) -> Verified:
+    """Verify a bundle or a release. Raises InvalidInput, or Refused if there are `keys` and none of them signed it."""
+    if (directory / MANIFEST).exists():
+        bundle = read_bundle(directory, keys)
+        manifest, signer = verify_files(bundle), bundle.require_signed(keys)
+        return Verified("bundle", manifest.kubernetes_version, len(manifest.artifacts), bundle.file, signer)
+    if not (directory / SUMS).exists():
+        raise InvalidInput(
+            f"{directory} has neither {MANIFEST} nor {SUMS}",
+            "specify a directory from `kfctl bundle create`, or one with the packages of a Kubefort release",
+        )
+    release = read_release(directory, keys)
+    for package in release.packages:
+        release.verify_package(package)
+    return Verified("release", release.version, len(release.packages), release.sums, release.signer)

@@ -17,6 +17,7 @@ _WATCH_HINT = "; an operation that has started keeps running. To follow it, run 
 _INTERRUPT_HINTS = {
     "init": f"{_WATCH_HINT} or run `kfctl init` again",
     "support-bundle": "",
+    "restore": "; to continue, run the same command again",
     "join": "; the join keeps running. To follow it, run the same command again",
 }
 

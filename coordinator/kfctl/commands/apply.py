@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -15,40 +17,67 @@ if TYPE_CHECKING:
     from kubefort.model.operation import UpgradeArguments
 
 
+def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the flags of `kfctl apply`, and pass `apply_file`: a function that applies a file with these flags."""
+
+    @click.option(
+        "--remove-pod-network", is_flag=True, help="Allow the removal of the add-on that provides the pod network."
+    )
+    @click.option(
+        "--skip-delete-hooks",
+        multiple=True,
+        metavar="ADDON",
+        help="Remove this add-on without running its chart's delete hooks. Can be repeated.",
+    )
+    @ignore_option
+    @upgrade_options
+    @bundle_option
+    @source_options
+    @timeout_option("4h")
+    @mutating()
+    @functools.wraps(function)
+    def wrapper(
+        *,
+        remove_pod_network: bool,
+        skip_delete_hooks: tuple[str, ...],
+        options: UpgradeArguments,
+        bundles: tuple[Path, ...],
+        sources: Sources,
+        timeout: float,
+        dry_run: bool,
+        **values: Any,
+    ) -> Any:
+        from kubefort.model.operation import ApplyArguments
+
+        from kfctl.actions.apply import apply, show
+
+        config = config_of(click.get_current_context())
+        flags = ApplyArguments(
+            "", b"", {}, remove_pod_network, skip_delete_hooks, options.drain, options.bandwidth, options.ignored_checks
+        )
+
+        def apply_file(file: Path, output: Output) -> None:
+            if dry_run:
+                show(config, file, sources, output, options.applied_to(flags), bundles)
+            else:
+                apply(config, file, sources, timeout, output, options.applied_to(flags), bundles)
+
+        return function(apply_file=apply_file, **values)
+
+    return wrapper
+
+
 @click.command()
 @click.option(
     "-f", "--file", type=click.Path(path_type=Path), required=True, metavar="FILE", help="The cluster.yaml to apply."
 )
-@click.option(
-    "--remove-pod-network", is_flag=True, help="Allow the removal of the add-on that provides the pod network."
-)
-@click.option(
-    "--skip-delete-hooks",
-    multiple=True,
-    metavar="ADDON",
-    help="Remove this add-on without running its chart's delete hooks. Can be repeated.",
-)
-@ignore_option
-@upgrade_options
-@bundle_option
-@source_options
-@timeout_option("4h")
-@mutating()
 @output_option
-@click.pass_context
-def command(
-    context: click.Context,
-    file: Path,
-    remove_pod_network: bool,
-    skip_delete_hooks: tuple[str, ...],
-    options: UpgradeArguments,
-    bundles: tuple[Path, ...],
-    sources: Sources,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-) -> None:
+@apply_options
+def command(file: Path, output: Output, apply_file: Callable[[Path, Output], None]) -> None:
     """Apply a changed cluster.yaml to the running cluster.
+
+    Use this command to change any setting, including run modes, the load balancer and the coordinator's store. For a
+    quick change without a file, use `kfctl config edit`.
 
     Changes roll out to one control-plane host at a time, and then to the workers in batches. A host that fails is
     reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start.
@@ -74,15 +103,4 @@ def command(
       # Change one worker first, then a tenth of the workers at a time
       kfctl apply -f cluster.yaml --canary w1 --max-unavailable 10%
     """
-    from kubefort.model.operation import ApplyArguments
-
-    from kfctl.actions.apply import apply, show
-
-    config = config_of(context)
-    flags = ApplyArguments(
-        "", b"", {}, remove_pod_network, skip_delete_hooks, options.drain, options.bandwidth, options.ignored_checks
-    )
-    if dry_run:
-        show(config, file, sources, output, options.applied_to(flags), bundles)
-    else:
-        apply(config, file, sources, timeout, output, options.applied_to(flags), bundles)
+    apply_file(file, output)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kfctl.cli.key_options import private_key_option, public_keys_option
 from kfctl.cli.options import Output, config_of, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
@@ -21,7 +20,8 @@ def command() -> None:
     """Manage bundles of Kubernetes binaries and images.
 
     A bundle is a directory with the binaries and container images of one Kubernetes version. Hosts download these files
-    from the coordinator, so they do not need internet access.
+    from the coordinator, so they do not need internet access. To check or sign a bundle, use `kfctl verify` or
+    `kfctl sign`.
     """
 
 
@@ -79,65 +79,6 @@ def list_bundles(context: click.Context, output: Output) -> None:
     else:
         lines = [(b.kubernetes_version, b.etcd_version, str(b.artifacts), size(b.size)) for b in bundles]
         click.echo(columns([("KUBERNETES", "ETCD", "FILES", "SIZE"), *lines]))
-
-
-@command.command()
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
-@public_keys_option
-@output_option
-def verify(directory: Path, keys: tuple[Path, ...], output: Output) -> None:
-    """Verify the size and checksum of every file in a bundle.
-
-    With --key, also verify the signature of the bundle. This command does not contact the coordinator.
-
-    \b
-    Examples:
-      # Verify a bundle after copying it
-      kfctl bundle verify /root/bundle
-      # Also verify who signed it
-      kfctl bundle verify /root/bundle --key release.pub
-    """
-    from kubefort.model.bundle import read_bundle
-
-    from kfctl.bundle import signing
-    from kfctl.bundle.verify import verify_files
-    from kfctl.output.formatting import print_result
-
-    trusted = signing.public_keys(keys)
-    bundle = read_bundle(directory, trusted)
-    manifest, signer = verify_files(bundle), bundle.require_signed(trusted)
-    version, count = manifest.kubernetes_version, len(manifest.artifacts)
-    text = f"{directory}: verified {count} files of Kubernetes {version}; {signing.describe(signer)}"
-    print_result(output, text, "verified", kubernetesVersion=version, files=count, signer=signer)
-
-
-@command.command()
-@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
-@private_key_option
-@mutating()
-@output_option
-def sign(directory: Path, key: Path, dry_run: bool, output: Output) -> None:
-    """Sign a bundle with a private key.
-
-    The command verifies the files, and writes the signature of manifest.json to manifest.json.sig. A cluster that has
-    trustedKeys in its cluster.yaml accepts only bundles that are signed with one of those keys.
-
-    \b
-    Examples:
-      # Sign a bundle before copying it to the cluster
-      kfctl bundle sign /root/bundle --key release.key
-    """
-    from kubefort.model.bundle import read_bundle
-
-    from kfctl.bundle import signing
-    from kfctl.bundle.verify import verify_files
-    from kfctl.output.formatting import print_result
-
-    bundle = read_bundle(directory)
-    version = verify_files(bundle).kubernetes_version
-    signer = signing.sign(bundle.file, key, dry_run=dry_run)
-    text = f"{'would sign' if dry_run else 'signed'} the bundle for {version} with the key {signer}"
-    print_result(output, text, "dry-run" if dry_run else "signed", kubernetesVersion=version, signer=signer)
 
 
 @command.command()

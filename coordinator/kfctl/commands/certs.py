@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 import click
+from click.core import ParameterSource
 from kubefort.model.keys import STEPS, Key
 from kubefort.model.rollout_defaults import TOKEN_REFRESH_S
 
@@ -25,19 +26,17 @@ from kfctl.cli.rollout_options import duration_option, rollout_options
 if TYPE_CHECKING:
     from kubefort.model.operation import RolloutOptions
 
-F = TypeVar("F", bound=Callable[..., Any])
 CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
-
-
-def until_option(function: F) -> F:
-    """Add --until, the last step of a key rotation to run."""
-    return click.option(
-        "--until",
-        type=click.Choice(STEPS[1:]),
-        default="drop",
-        show_default=True,
-        help="Stop after this step. To finish the rotation, run the command again without this flag.",
-    )(function)
+KEYS = ("ca", "sa-key", "encryption-key", "snapshot-key", "fleet-ca", "vip-key")
+_ROLLED_OUT = KEYS[:3]
+_ONLY_FOR = {
+    "cas": ("ca",),
+    "restart_workloads": ("ca",),
+    "grace_period": ("sa-key",),
+    "until": (*_ROLLED_OUT, "fleet-ca"),
+    **dict.fromkeys(("key", "timeout", "yes", "dry_run", "output"), KEYS),
+}
+"""Parameter of `kfctl certs rotate` → the keys to which it applies. The others are the flags of a rollout."""
 
 
 @click.group()
@@ -187,224 +186,119 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
     run(perform(config_of(context), "import-certificates", arguments, 60.0, dry_run, output))
 
 
-@command.command("rotate-ca")
+@command.command()
+@click.argument("key", type=click.Choice(KEYS))
+@click.option(
+    "--until",
+    type=click.Choice(STEPS[1:]),
+    default="drop",
+    show_default=True,
+    help="Stop after this step. To finish the rotation, run the command again without this flag.",
+)
 @click.option(
     "--ca",
     "cas",
     type=click.Choice(CA_NAMES),
     multiple=True,
-    help="Rotate only this CA. Can be repeated. Defaults to all three.",
+    help="For ca: rotate only this CA. Can be repeated. Defaults to all three.",
 )
-@until_option
 @click.option(
     "--restart-workloads/--no-restart-workloads",
     default=True,
     show_default=True,
-    help="Restart all Deployments, StatefulSets and DaemonSets after the accept step, so that their pods "
+    help="For ca: restart all Deployments, StatefulSets and DaemonSets after the accept step, so that their pods "
     "load the new CA. If you turn this off, restart them yourself.",
+)
+@duration_option(
+    "--grace-period", TOKEN_REFRESH_S, "For sa-key: how long tokens of the old key remain valid after the use step."
 )
 @rollout_options
 @timeout_option("6h")
-@mutating()
+@mutating(yes=SKIP_PROMPT)
 @output_option
 @click.pass_context
-def rotate_ca(
+def rotate(
     context: click.Context,
+    key: str,
+    until: Literal["accept", "use", "drop"],
     cas: tuple[Key, ...],
-    until: str,
     restart_workloads: bool,
-    rollout: RolloutOptions,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-) -> None:
-    """Rotate the cluster's certificate authorities (CAs).
-
-    The cluster stays in service. The rotation has three steps, and each step rolls out to every host before the next
-    one starts:
-
-    \b
-    accept  Components trust both the old and the new CA.
-    use     All certificates are reissued by the new CA.
-    drop    Components stop trusting the old CA.
-
-    Kubeconfig files that you have distributed stop working during the rotation. To keep access, replace them twice with
-    `kfctl kubeconfig`: after the accept step, so that they trust the new CA, and again after the use step, so that
-    their client certificates come from the new CA.
-
-    \b
-    Examples:
-      # Start the rotation, then distribute new kubeconfig files
-      kfctl certs rotate-ca --until accept
-      # Switch to the new CA, then distribute new kubeconfig files again
-      kfctl certs rotate-ca --until use
-      # Finish the rotation
-      kfctl certs rotate-ca
-      # Rotate only the etcd CA
-      kfctl certs rotate-ca --ca etcd
-      # Rotate on a tenth of the workers at a time
-      kfctl certs rotate-ca --max-unavailable 10%
-    """
-    selected = tuple(name for name in CA_NAMES if name in cas) or CA_NAMES
-    _rotate(context, selected, until, "restart" if restart_workloads else "leave", rollout, timeout, dry_run, output)
-
-
-@command.command("rotate-sa-key")
-@until_option
-@duration_option(
-    "--grace-period", TOKEN_REFRESH_S, "How long tokens signed with the old key remain valid after the use step."
-)
-@rollout_options
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
-def rotate_sa_key(
-    context: click.Context,
-    until: str,
     grace_period: float,
     rollout: RolloutOptions,
     timeout: float,
+    yes: bool,
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Rotate the service account signing key.
+    """Rotate a certificate authority (CA) or a key.
 
-    The cluster stays in service. The rotation has three steps and takes more than an hour with the default grace
-    period:
-
-    \b
-    accept  API servers accept tokens signed with the old or the new key.
-    use     New tokens are signed with the new key.
-    drop    After the grace period, the old key is no longer accepted.
-
-    The kubelet refreshes the tokens of pods during the grace period. Tokens that you have copied out of Secrets stop
-    working.
-
-    If pods request tokens that last longer than an hour, increase --grace-period and --timeout. If the key is
-    compromised, shorten --grace-period, and afterwards restart the pods that use the API.
+    The cluster stays in service. The first three keys rotate in three steps, and each step rolls out to every host
+    before the next one starts: accept (both keys are trusted), use (the new key signs or encrypts) and drop (the old
+    key is no longer trusted). The flags of a rollout apply only to these keys.
 
     \b
-    Examples:
-      # Rotate the key
-      kfctl certs rotate-sa-key
-      # Invalidate a compromised key as soon as possible
-      kfctl certs rotate-sa-key --grace-period 1s --ignore-gates pods
-    """
-    _rotate(
-        context, ("service-account",), until, "leave", rollout, timeout, dry_run, output, token_refresh_s=grace_period
-    )
-
-
-@command.command("rotate-encryption-key")
-@until_option
-@rollout_options
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
-def rotate_encryption_key(
-    context: click.Context, until: str, rollout: RolloutOptions, timeout: float, dry_run: bool, output: Output
-) -> None:
-    """Rotate the key that encrypts Secrets in etcd.
-
-    The cluster stays in service. The rotation has three steps:
-
-    \b
-    accept  API servers can decrypt with the old or the new key.
-    use     Every Secret is re-encrypted with the new key.
-    drop    The old key is retired. It can still decrypt a restored etcd snapshot.
+    ca              The CAs of Kubernetes, etcd and the front proxy. Replace
+                    distributed kubeconfig files twice with `kfctl kubeconfig`:
+                    after the accept step, and again after the use step.
+    sa-key          The service account signing key. The kubelet refreshes the
+                    tokens of pods during --grace-period; increase it if they
+                    last longer than an hour. Copied tokens stop working.
+    encryption-key  The key that encrypts Secrets in etcd. The old key can
+                    still decrypt a restored etcd snapshot.
+    snapshot-key    The key that encrypts future etcd snapshots. Earlier ones
+                    stay readable. Take a new backup right afterwards.
+    fleet-ca        The CA of the coordinator, agents and operators, in the
+                    steps use and drop. It waits for every host that is not
+                    revoked. The drop step deletes all join tokens, and locks
+                    out each kfctl.json that was not used after the use step.
+    vip-key         The keys that authenticate VRRP advertisements, which also
+                    rotate every 30 days. It turns authentication on, and needs
+                    every host that may hold an address.
 
     \b
     Examples:
-      # Rotate the key
-      kfctl certs rotate-encryption-key
-    """
-    _rotate(context, ("encryption",), until, "leave", rollout, timeout, dry_run, output)
-
-
-@command.command("rotate-snapshot-key")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def rotate_snapshot_key(context: click.Context, yes: bool, dry_run: bool, output: Output) -> None:
-    """Rotate the key that encrypts etcd snapshots.
-
-    Future snapshots are encrypted with a new key. The coordinator keeps the earlier keys, so existing snapshots stay
-    readable. They also stay readable for anyone who has an earlier key.
-
-    Back up the coordinator right afterwards, because no earlier backup can decrypt the new snapshots.
-
-    \b
-    Examples:
-      # Rotate the key
-      kfctl certs rotate-snapshot-key
-    """
-    from kubefort.model.operation import RotateSnapshotKeyArguments
-
-    from kfctl.actions.operation import perform
-
-    ask = None if yes or dry_run else confirm
-    run(perform(config_of(context), "rotate-snapshot-key", RotateSnapshotKeyArguments(), 60.0, dry_run, output, ask))
-
-
-@command.command("rotate-fleet-ca")
-@click.option(
-    "--until",
-    type=click.Choice(STEPS[2:]),
-    default="drop",
-    show_default=True,
-    help="Stop after this step. To finish the rotation, run the command again without this flag.",
-)
-@timeout_option("1h")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def rotate_fleet_ca(
-    context: click.Context, until: Literal["use", "drop"], timeout: float, yes: bool, dry_run: bool, output: Output
-) -> None:
-    """Rotate the CA of the coordinator, agents and operators.
-
-    Kubernetes is not affected, and no component restarts. The rotation has two steps:
-
-    \b
-    use   Agents and operators trust both CAs, and get a new key and certificate.
-    drop  The coordinator switches to the new CA, and the old CA is no longer trusted.
-
-    The rotation waits for every host. To continue without one, run `kfctl node revoke`, and readmit the host later.
-
-    A kfctl.json is renewed when it is used between the two steps. Those that were not stop working at the drop step,
-    which also deletes all join tokens.
-
-    \b
-    Examples:
-      # Start the rotation, then ask every operator to run any kfctl command
-      kfctl certs rotate-fleet-ca --until use
+      # Start the rotation of the CAs, then distribute new kubeconfig files
+      kfctl certs rotate ca --until accept
+      # Switch to the new CAs, then distribute new kubeconfig files again
+      kfctl certs rotate ca --until use
       # Finish the rotation
-      kfctl certs rotate-fleet-ca
+      kfctl certs rotate ca
+      # Invalidate a compromised key at once, then restart the pods that use the API
+      kfctl certs rotate sa-key --grace-period 1s --ignore-gates pods
+      # Start the rotation, then ask every operator to run any kfctl command
+      kfctl certs rotate fleet-ca --until use
     """
-    from kubefort.model.operation import RotateFleetCAArguments
+    import msgspec
+    from kubefort.model import operation
 
     from kfctl.actions.operation import perform
 
-    ask = None if yes or dry_run or until == "use" else confirm
-    run(perform(config_of(context), "rotate-fleet-ca", RotateFleetCAArguments(until), timeout, dry_run, output, ask))
+    _require_applicable_flags(context, key)
+    start = functools.partial(perform, config_of(context), timeout=timeout, dry_run=dry_run, output=output)
+    ask = None if yes or dry_run else confirm
+    if key == "vip-key":
+        run(start("vip-rotate-key", operation.VipRotateKeyArguments()))
+    elif key == "snapshot-key":
+        run(start("rotate-snapshot-key", operation.RotateSnapshotKeyArguments(), ask=ask))
+    elif key == "fleet-ca":
+        if until == "accept":
+            raise click.UsageError("the rotation of fleet-ca has only the steps use and drop")
+        run(start("rotate-fleet-ca", operation.RotateFleetCAArguments(until), ask=ask if until == "drop" else None))
+    else:
+        keys: dict[str, tuple[Key, ...]] = {
+            "ca": tuple(name for name in CA_NAMES if name in cas) or CA_NAMES,
+            "sa-key": ("service-account",),
+            "encryption-key": ("encryption",),
+        }
+        restarts = key == "ca" and restart_workloads
+        arguments = operation.RotateArguments(keys[key], until, "restart" if restarts else "leave")
+        if key == "sa-key":
+            arguments = msgspec.structs.replace(arguments, token_refresh_s=grace_period)
+        run(start("rotate", rollout.applied_to(arguments)))
 
 
-def _rotate(
-    context: click.Context,
-    keys: tuple[Key, ...],
-    until: str,
-    pods: str,
-    rollout: RolloutOptions,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-    **overrides: float,
-) -> None:
-    from kubefort.model.operation import RotateArguments
-
-    from kfctl.actions.operation import perform
-
-    arguments = RotateArguments(keys, until, pods, **overrides)  # type: ignore[arg-type]
-    run(perform(config_of(context), "rotate", rollout.applied_to(arguments), timeout, dry_run, output))
+def _require_applicable_flags(context: click.Context, key: str) -> None:
+    for each in context.command.params:
+        keys = _ONLY_FOR.get(each.name or "", _ROLLED_OUT)
+        if key not in keys and context.get_parameter_source(each.name or "") is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"{each.opts[0]} applies only to {', '.join(keys)}")

@@ -1,19 +1,21 @@
-"""kfctl config: create, view and validate cluster.yaml files."""
+"""kfctl config: create, view, edit and validate cluster.yaml files."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import click
 
 from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.commands.apply import apply_options
 
 
 @click.group()
 def command() -> None:
-    """Create, view and validate cluster.yaml files.
+    """Create, view, edit and validate cluster.yaml files.
 
-    Only `kfctl config view` contacts the coordinator.
+    Only `kfctl config view` and `kfctl config edit` contact the coordinator.
     """
 
 
@@ -45,6 +47,31 @@ def view(context: click.Context, output: str) -> None:
     data = call(config_of(context), lambda client: client.cluster_file())
     text = json.dumps(data, indent=2, ensure_ascii=False) if output == "json" else dump(data, sort_keys=False)
     click.echo(text.rstrip("\n"))
+
+
+@command.command()
+@output_option
+@apply_options
+@click.pass_context
+def edit(context: click.Context, output: Output, apply_file: Callable[[Path, Output], None]) -> None:
+    """Edit the settings of the running cluster, and apply them.
+
+    The command opens the output of `kfctl config view` in the editor that KUBE_EDITOR, VISUAL or EDITOR names. When you
+    save the file and close the editor, it does the same as `kfctl apply`. If that fails, your file is kept.
+
+    Deleting a setting does not reset it, so write its default value instead. Use absolute paths for files. If you keep
+    your own cluster.yaml, make the same change there.
+
+    \b
+    Examples:
+      # Change a setting, such as loadBalancer, store or a runMode
+      kfctl config edit
+      # Preview a change
+      kfctl config edit --dry-run
+    """
+    from kfctl.actions.edit import edit
+
+    edit(config_of(context), output, apply_file)
 
 
 @command.command("print-defaults")

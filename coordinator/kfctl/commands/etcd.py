@@ -1,4 +1,4 @@
-"""kfctl etcd: maintain, back up and restore etcd."""
+"""kfctl etcd: maintain etcd and manage its snapshots."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from kfctl.cli.options import (
 
 @click.group()
 def command() -> None:
-    """Maintain, back up and restore etcd.
+    """Maintain etcd and manage its snapshots.
 
     If one member is broken and etcd still has quorum, use `kfctl etcd rebuild`. If etcd has permanently lost quorum,
-    use `kfctl etcd restore`.
+    use `kfctl restore`.
     """
 
 
@@ -40,7 +40,7 @@ def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_
     The member on HOST is removed from the etcd cluster and joins again with an empty data directory. Its old data is
     kept on HOST in /var/lib/etcd/member.before-*.
 
-    The other members must have quorum. If they do not, the command changes nothing; see `kfctl etcd restore`. The
+    The other members must have quorum. If they do not, the command changes nothing; see `kfctl restore`. The
     coordinator rebuilds a member automatically if it detects that the member's data is lost or corrupt.
 
     \b
@@ -119,33 +119,47 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 
 
 @snapshot.command()
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("source", metavar="[FILE]", required=False, default="")
 @click.argument("name", required=False, default="")
-@timeout_option("30m")
-@mutating()
+@click.option("--from-s3", is_flag=True, help="Download the snapshot from the cluster's S3 store. Omit FILE.")
+@timeout_option("60m")
+@mutating(dry_run="Print what would be done. With --from-s3, also list the snapshots in S3.")
 @output_option
 @click.pass_context
-def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Import an etcd snapshot from a file.
+def add(
+    context: click.Context, source: str, name: str, from_s3: bool, timeout: float, dry_run: bool, output: Output
+) -> None:
+    """Import an etcd snapshot from a file or from S3.
 
     FILE can be a snapshot or a backup of this cluster, or a file from
     `etcdctl snapshot save`. NAME is the name to store it under. Without NAME, a snapshot that Kubefort saved keeps its
     name, and any other is called added-TIME. An imported snapshot is kept until you delete it.
 
-    This command does not change the data in etcd. To restore the imported snapshot, run `kfctl etcd restore`.
+    With --from-s3, the coordinator downloads the snapshot NAME, or the latest one if you omit NAME.
+
+    This command does not change the data in etcd. To restore the snapshot, run `kfctl restore --snapshot NAME`.
 
     \b
     Examples:
       # Import a snapshot that you kept on another machine
       kfctl etcd snapshot add /root/etcd-20261222T060000Z.tar
+      # List the snapshots in S3
+      kfctl etcd snapshot add --from-s3 --dry-run
+      # Download one of them
+      kfctl etcd snapshot add --from-s3 etcd-20261222T060000Z
     """
-    from kubefort.model.etcd_operation import SnapshotArguments
+    from kubefort.model.etcd_operation import FetchSnapshotArguments, SnapshotArguments
 
     from kfctl.actions.operation import perform
     from kfctl.api.client import connect
     from kfctl.local import staging
 
-    config, file = config_of(context), file.resolve()
+    if name if from_s3 else not source:
+        raise click.UsageError("specify either FILE or --from-s3")
+    config, file = config_of(context), Path(source).resolve()
+    if from_s3:  # the only argument is the name
+        run(perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(source), timeout, dry_run, output))
+        return
 
     async def send() -> None:
         async with (
@@ -156,32 +170,6 @@ def add(context: click.Context, file: Path, name: str, timeout: float, dry_run: 
             await perform(config, "etcd-snapshot", arguments, timeout, dry_run, output)
 
     run(send())
-
-
-@snapshot.command()
-@click.argument("name", required=False, default="")
-@timeout_option("60m")
-@mutating(dry_run="List the snapshots in S3 without downloading one.")
-@output_option
-@click.pass_context
-def fetch(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
-    """Download an etcd snapshot from S3.
-
-    The coordinator downloads the snapshot NAME, or the latest snapshot if you omit NAME. This command does not change
-    the data in etcd. To restore the snapshot, run `kfctl etcd restore`.
-
-    \b
-    Examples:
-      # List the snapshots in S3
-      kfctl etcd snapshot fetch --dry-run
-      # Download a snapshot
-      kfctl etcd snapshot fetch etcd-20261222T060000Z
-    """
-    from kubefort.model.etcd_operation import FetchSnapshotArguments
-
-    from kfctl.actions.operation import perform
-
-    run(perform(config_of(context), "etcd-snapshot-fetch", FetchSnapshotArguments(name), timeout, dry_run, output))
 
 
 @snapshot.command("list")
@@ -270,85 +258,3 @@ def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run
     if not yes and not dry_run:
         confirm(f"Permanently delete all copies of snapshot {name}?")
     run(perform(config_of(context), "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, dry_run, output))
-
-
-@command.command()
-@click.argument("name", metavar="[SNAPSHOT]", required=False, default="")
-@click.option(
-    "--from-host", default="", metavar="HOST", help="Restore from the etcd data on this host instead of a snapshot."
-)
-@click.option(
-    "--host",
-    default="",
-    metavar="HOST",
-    help="Control-plane host on which to restore SNAPSHOT first. Defaults to the first connected one.",
-)
-@click.option(
-    "--discard-current-data",
-    "discard",
-    is_flag=True,
-    help="Restore even though etcd has quorum. All data that is newer than the restored data is lost.",
-)
-@timeout_option("60m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def restore(
-    context: click.Context,
-    name: str,
-    from_host: str,
-    host: str,
-    discard: bool,
-    yes: bool,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-) -> None:
-    """Restore etcd from a snapshot or a surviving member.
-
-    Use this command if etcd has permanently lost quorum. If a majority of the control-plane hosts can be brought back,
-    do that instead: etcd then recovers without losing data.
-
-    Warning: restoring SNAPSHOT discards every change made to the cluster after the snapshot was taken. If a member
-    survived, --from-host usually has newer data.
-
-    Before you start:
-
-    \b
-    1. Power off the failed control-plane hosts, and keep them off until the
-       restore finishes. Otherwise they could form a second cluster.
-    2. If you run three coordinators and none is the leader, run this command
-       as root on a surviving control-plane host. One coordinator does the
-       restore, and the others start again when their hosts are back.
-    3. If no control-plane host is left, use `kfctl restore` instead.
-
-    One host first tests the restore. If that fails, nothing is stopped.
-
-    The restore then stops etcd and the API server on every connected control-plane host. One host starts a new etcd
-    cluster from the restored data, and the others join it. Then every kubelet restarts. Pods keep running, but the
-    Kubernetes API is unavailable during the restore. Each host keeps its previous data in
-    /var/lib/etcd/member.before-*.
-
-    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`.
-
-    \b
-    Examples:
-      # Find the snapshot to restore
-      kfctl etcd snapshot list
-      # Preview the restore and what would be lost
-      kfctl etcd restore etcd-20261222T060000Z --dry-run
-      # Restore from the snapshot
-      kfctl etcd restore etcd-20261222T060000Z
-      # Restore from the surviving member on cp2
-      kfctl etcd restore --from-host cp2
-    """
-    from kubefort.model.etcd_operation import RestoreArguments
-
-    from kfctl.actions import leaderless
-
-    if bool(name) == bool(from_host):
-        raise click.UsageError("specify either SNAPSHOT or --from-host HOST, but not both")
-    ask = None if yes or dry_run else confirm
-    arguments = RestoreArguments(from_host or host, snapshot=name, discard=discard)
-    click.echo("Checking which hosts are reachable. This takes a few seconds.", err=True)
-    run(leaderless.restore(config_of(context), arguments, timeout, dry_run, output, ask))

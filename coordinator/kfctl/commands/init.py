@@ -41,7 +41,7 @@ from kfctl.cli.source_options import Sources, source_options
 @click.option(
     "--load-balancer",
     type=click.Choice(get_args(LoadBalancer)),
-    help="Load balancer for the API servers; see `kfctl load-balancer set --help`. Defaults to none.",
+    help="Load balancer for the API servers; see loadBalancer in `kfctl config print-defaults`. Defaults to none.",
 )
 @click.option(
     "--kubernetes-version",

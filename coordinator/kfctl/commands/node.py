@@ -1,4 +1,4 @@
-"""kfctl node: drain, label, pause, reboot, power, fence, remove or replace a node."""
+"""kfctl node: drain, label, pause, reboot, power, fence or remove a node."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ from kubefort.model.operation import (
     NodeArguments,
     NodeChange,
     ResetArguments,
-    RolloutOptions,
-    SetAddressArguments,
 )
 from kubefort.model.power_record import FenceArguments, PowerArguments
 
@@ -26,13 +24,13 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
-from kfctl.cli.rollout_options import drain_options, rollout_options
+from kfctl.cli.rollout_options import drain_options
 from kfctl.commands.restart import reboot
 
 
 @click.group()
 def command() -> None:
-    """Drain, label, pause, reboot, remove or replace a node."""
+    """Drain, label, pause, reboot, fence or remove a node."""
 
 
 command.add_command(reboot)
@@ -104,38 +102,6 @@ def drain(
     _perform(context, "drain", NodeArguments(host, drain), timeout, dry_run, output)
 
 
-@command.command("set-address")
-@click.argument("host")
-@click.argument("address")
-@rollout_options
-@timeout_option("30m")
-@mutating()
-@output_option
-@click.pass_context
-def set_address(
-    context: click.Context,
-    host: str,
-    address: str,
-    rollout: RolloutOptions,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-) -> None:
-    """Switch a node to another IP address.
-
-    First add ADDRESS to a network interface of HOST: Kubefort does not configure your network. Certificates, the etcd
-    membership, routes, load balancers and kubeconfigs then follow. Remove the old address afterwards.
-
-    In a dual-stack cluster, an address of the second IP family replaces the host's second address.
-
-    \b
-    Examples:
-      # Switch cp2 to 10.0.0.22
-      kfctl node set-address cp2 10.0.0.22
-    """
-    _perform(context, "set-address", rollout.applied_to(SetAddressArguments({host: address})), timeout, dry_run, output)
-
-
 @command.command()
 @click.argument("host")
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY- ...")
@@ -191,11 +157,14 @@ def taint(
 
 @command.command()
 @click.argument("host")
+@click.option("--no-drain", is_flag=True, help="Stop the pods on HOST without evicting them first.")
+@click.option("--force", is_flag=True, help="Skip the safety checks that are listed above.")
 @click.option(
-    "--force",
-    is_flag=True,
-    help="Remove HOST even if it is unreachable, if it is the last worker, or if etcd could not tolerate "
-    "another failure without it.",
+    "--replace-with",
+    "successor",
+    default="",
+    metavar="NEW_HOST",
+    help="Print the join command for a host that gets the role, labels and taints of the failed HOST.",
 )
 @drain_options
 @timeout_option("2h")
@@ -205,8 +174,10 @@ def taint(
 def remove(
     context: click.Context,
     host: str,
-    yes: bool,
+    no_drain: bool,
     force: bool,
+    successor: str,
+    yes: bool,
     drain: DrainSettings,
     timeout: float,
     dry_run: bool,
@@ -214,61 +185,49 @@ def remove(
 ) -> None:
     """Drain a node and remove it from the cluster.
 
-    The command evicts the pods on HOST and then does the same as `kfctl reset`: it removes the etcd member, deletes the
-    Node object and cleans up the host. Pod data on the host is deleted. The host can join again later and gets back the
-    labels and taints that were set with kfctl.
+    The command evicts the pods on HOST, removes its etcd member, deletes its Node object, and removes the components
+    and files that Kubefort set up on it. The host can join again, and gets back the labels and taints set with kfctl.
 
-    The command never removes the last control-plane host and never causes etcd to lose quorum, even with --force. For a
-    host that has failed permanently, see `kfctl node replace`.
+    Warning: all containers and pod data on the host are deleted. Its etcd data is kept in /var/lib/etcd/member.reset-*.
+    With --no-drain, you can also remove the last control-plane host, which destroys the cluster.
+
+    For a host that is lost or not trusted, pass --force and --no-drain: the host loses its access at once. To replace a
+    lost host, power it off and pass --replace-with instead. NEW_HOST must not have joined yet.
+
+    With --force, the command does not wait for the host, which cleans up in the background. It never removes an etcd
+    member that the quorum needs, but it removes a host in these cases:
+
+    \b
+    - The host is unreachable. It is not cleaned up; run `kfctl reset` on it
+      before you use it again.
+    - etcd could not tolerate another failure without the host.
+    - The host is the last worker.
+    - The other hosts use the host's address as the API endpoint. They lose
+      access to the API.
+    - The host is still managed by kubeadm, because `kfctl adopt` has not
+      finished.
+    - The host has the only copy of an etcd snapshot, which is deleted.
 
     \b
     Examples:
-      # Preview the removal
-      kfctl node remove w1 --dry-run
       # Remove a worker whose pods use emptyDir volumes
       kfctl node remove w1 --delete-emptydir-data
+      # Remove a host that is permanently down
+      kfctl node remove cp3 --force --no-drain
+      # Remove the failed cp2, and print the join command for cp4
+      kfctl node remove cp2 --replace-with cp4
     """
-    if not yes and not dry_run:
-        confirm(f"Drain {host} and remove it from the cluster? Pod data on the host will be deleted.")
-    _perform(context, "reset", ResetArguments(host, force, drain), timeout, dry_run, output)
+    from kfctl.actions import membership
 
-
-@command.command()
-@click.argument("failed_host")
-@click.option("--with", "successor", required=True, metavar="NEW_HOST", help="Hostname of the replacement host.")
-@timeout_option("20m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def replace(
-    context: click.Context, failed_host: str, successor: str, yes: bool, timeout: float, dry_run: bool, output: Output
-) -> None:
-    """Replace a permanently failed host with a new one.
-
-    The command removes FAILED_HOST from the cluster, including its etcd member and Node object. It then prints a
-    `kfctl join` command. Run that as root on NEW_HOST, which gets the role, labels and taints of FAILED_HOST.
-
-    Warning: power off FAILED_HOST first. It is not cleaned up, so do not start it again with its current disk.
-
-    NEW_HOST must not have joined yet, and the remaining etcd members must have quorum. If they do not, run
-    `kfctl etcd restore` first. To replace a host that still works, join the new host and then run `kfctl node remove`.
-
-    \b
-    Examples:
-      # Preview the replacement
-      kfctl node replace cp2 --with cp4 --dry-run
-      # Remove cp2 and print the join command for cp4
-      kfctl node replace cp2 --with cp4
-    """
-    arguments = ResetArguments(failed_host, successor=successor)
+    if successor and force:
+        raise click.UsageError("--replace-with cannot be used with --force")
+    arguments = ResetArguments(host, force, None if no_drain or successor else drain, successor)
     if dry_run:
         _perform(context, "reset", arguments, timeout, dry_run, output)
         return
-    from kfctl.actions.replace import replace as replace_host
-
     if not yes:
-        confirm(f"Remove {failed_host} from the cluster? It must be powered off and must not be started again.")
-    run(replace_host(config_of(context), arguments, timeout, output))
+        confirm(membership.question(arguments))
+    run((membership.replace if successor else membership.remove)(config_of(context), arguments, timeout, output))
 
 
 @command.command()
@@ -283,7 +242,8 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
     manage them until you run `kfctl node readmit`.
 
     This command does not affect the host's Kubernetes certificates, because Kubernetes does not support revocation. If
-    the host is compromised, remove it with `kfctl reset HOST --force` and rotate the credentials that it could read.
+    the host is compromised, remove it with `kfctl node remove HOST --force --no-drain` and rotate the credentials that
+    it could read.
 
     \b
     Examples:
@@ -324,7 +284,7 @@ def readmit(context: click.Context, host: str, dry_run: bool, output: Output) ->
       # Print the command that readmits w1
       kfctl node readmit w1
     """
-    from kfctl.actions.replace import readmit
+    from kfctl.actions.membership import readmit
 
     run(readmit(config_of(context), host, dry_run, output))
 

@@ -24,6 +24,8 @@ def command() -> None:
 
     `kfctl apply` and `kfctl upgrade apply --multi-minor` can create a queue of operations. Each has the status "queued"
     until the one before it succeeds.
+
+    You can omit the ID if there is only one operation to pause, resume or abort.
     """
 
 
@@ -84,11 +86,11 @@ def watch(context: click.Context, id: str | None, timeout: float, output: Output
 
 
 @command.command()
-@click.argument("id")
+@click.argument("id", required=False)
 @mutating()
 @output_option
 @click.pass_context
-def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
+def abort(context: click.Context, id: str | None, dry_run: bool, output: Output) -> None:
     """Abort an operation at the next safe point.
 
     Completed phases are not undone. To continue the operation later, run `kfctl operation resume`. After you
@@ -104,6 +106,7 @@ def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
+    id = id or _only(context, "abort")
     if dry_run:
         _print_dry_run(context, "abort", id, output)
         return
@@ -112,23 +115,26 @@ def abort(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 
 
 @command.command()
-@click.argument("id")
+@click.argument("id", required=False)
 @mutating()
 @output_option
 @click.pass_context
-def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
+def pause(context: click.Context, id: str | None, dry_run: bool, output: Output) -> None:
     """Pause an operation after its current phase.
 
     To continue the operation, run `kfctl operation resume`.
 
     \b
     Examples:
+      # Pause the running operation
+      kfctl operation pause
       # Pause an upgrade
       kfctl operation pause upgrade-7
     """
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
+    id = id or _only(context, "pause")
     if dry_run:
         _print_dry_run(context, "pause", id, output)
         return
@@ -139,14 +145,14 @@ def pause(context: click.Context, id: str, dry_run: bool, output: Output) -> Non
 
 
 @command.command()
-@click.argument("id")
+@click.argument("id", required=False)
 @ignore_option
-@timeout_option("60m")
+@timeout_option("4h")
 @mutating()
 @output_option
 @click.pass_context
 def resume(
-    context: click.Context, id: str, ignored: tuple[str, ...], timeout: float, dry_run: bool, output: Output
+    context: click.Context, id: str | None, ignored: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
     """Resume a failed, paused or aborted operation.
 
@@ -162,10 +168,20 @@ def resume(
     """
     from kfctl.actions.operation import resume_operation
 
+    id = id or _only(context, "resume")
     if dry_run:
         _print_dry_run(context, "resume", id, output)
         return
     run(resume_operation(config_of(context), id, ignored, timeout, output))
+
+
+def _only(context: click.Context, verb: str) -> str:
+    from kubefort.model.fleet import NO_HOSTS
+
+    from kfctl.actions.operation import only_candidate
+    from kfctl.api.client import call
+
+    return only_candidate(call(config_of(context), lambda client: client.overview(NO_HOSTS)).operations, verb)
 
 
 def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -> None:

@@ -1,4 +1,4 @@
-"""kfctl restore: bring a cluster back on a new host."""
+"""kfctl restore: find out what the cluster has lost, and restore it."""
 
 from __future__ import annotations
 
@@ -6,18 +6,44 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import SKIP_PROMPT, Output, config_of, ignore_option, mutating, output_option, timeout_option
+from kfctl.cli.options import Names, Output, config_of, ignore_option, mutating, output_option, timeout_option
 from kfctl.cli.source_options import Sources, source_options
 
 
 @click.command()
-@click.argument("source", metavar="FILE|s3://BUCKET/PREFIX")
+@click.argument("source", metavar="[BACKUP]", required=False, default="")
+@click.option(
+    "--lost",
+    type=Names(),
+    multiple=True,
+    metavar="HOST,...",
+    help="Hosts that can never return, and that you keep powered off. The restore goes on without them.",
+)
+@click.option(
+    "--snapshot",
+    default="",
+    metavar="NAME",
+    help="Return etcd to this snapshot, and lose every later change. See `kfctl etcd snapshot list`.",
+)
+@click.option(
+    "--from-host",
+    default="",
+    metavar="HOST",
+    help="Host whose etcd data to keep, instead of the newest. With --snapshot, the host that restores it first.",
+)
+@click.option(
+    "--discard-current-data",
+    "discard",
+    is_flag=True,
+    help="Allow --snapshot or --from-host although etcd has quorum.",
+)
+@click.option("--sync", default="", metavar="HOST", help="Only revert this diverged host to the coordinator state.")
 @click.option(
     "--bundle",
     type=click.Path(path_type=Path),
     multiple=True,
     metavar="DIR",
-    help="Directory with the bundle that the cluster was running, instead of a download. Can be repeated.",
+    help="Directory with the bundle that the cluster was running. A new host downloads it otherwise. Can be repeated.",
 )
 @click.option(
     "--identity",
@@ -52,12 +78,20 @@ from kfctl.cli.source_options import Sources, source_options
 @source_options
 @ignore_option
 @timeout_option("60m")
-@mutating(yes=SKIP_PROMPT, dry_run="Run all checks and print what would be lost, without changing anything.")
+@mutating(
+    yes="Skip the confirmation prompts. This names no host as lost, and chooses no snapshot.",
+    dry_run="Print what was found, the next step and what it would lose, without changing anything.",
+)
 @output_option
 @click.pass_context
 def command(
     context: click.Context,
     source: str,
+    lost: tuple[tuple[str, ...], ...],
+    snapshot: str,
+    from_host: str,
+    discard: bool,
+    sync: str,
     bundle: tuple[Path, ...],
     identity: Path | None,
     address: str,
@@ -72,32 +106,54 @@ def command(
     dry_run: bool,
     output: Output,
 ) -> None:
-    """Restore the cluster from a backup on this new host.
+    """Find out what the cluster has lost, and restore it.
 
-    Use this command if all control-plane hosts are permanently lost. Run it as root on a host that is not in a cluster.
-    The host becomes the only control-plane host, and may have the name or the address of a lost one.
+    Run this command as root on a surviving control-plane host or, if there is none, on a new host. Before each step, it
+    prints what it found, what it will do and what that loses, and asks you to confirm. If nothing is lost, it changes
+    nothing. If it fails or is interrupted, run it again to continue.
 
-    The command verifies the backup and the bundle, runs the preflight checks, prints what will be lost, and asks you to
-    confirm. It changes nothing before that. If it fails or is interrupted later, run it again to resume.
+    \b
+    What is lost               What the command does
+    etcd's quorum              Restores etcd from the newest surviving member.
+    All etcd data              Restores the snapshot that you name.
+    The coordinators' leader   Runs one coordinator from this host's copy.
+    The only coordinator       Restores it from BACKUP, and keeps etcd's data.
+    Every control-plane host   Restores the cluster from BACKUP on this host.
 
-    kfctl prompts for the passphrase unless you set KUBEFORT_PASSPHRASE or pass --identity. From S3, it takes the newest
-    backup below PREFIX, with the keys in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or in ~/.aws/credentials.
+    A host that does not answer is not taken for lost. Power it on first, because etcd then recovers without losing
+    data. If it can never return, keep it powered off and name it with --lost.
 
-    Surviving workers keep their pods. They return by themselves if this host has the address of a lost control-plane
-    host. Otherwise, run `kfctl reconnect ADDRESS` on each one.
+    BACKUP is a file from `kfctl backup`, or s3://BUCKET/PREFIX for the newest backup there. It is used only if no
+    coordinator state has survived. kfctl prompts for its passphrase unless you set KUBEFORT_PASSPHRASE or pass
+    --identity. The keys for S3 come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from ~/.aws/credentials.
+
+    A backup brings back the operators and hosts that you revoked later. If a prompt lists one, answer no, revoke it,
+    and run the command again. Pods keep running during a restore, but the Kubernetes API stops while etcd is restored.
 
     \b
     Examples:
-      # Restore from a file, without internet access
-      kfctl restore /root/backup.tar --bundle /root/bundle
+      # Find out what is lost
+      kfctl restore --dry-run
+      # Go on without two of three control-plane hosts
+      kfctl restore --lost cp2,cp3
+      # Restore without the coordinator's host, or on a new host
+      kfctl restore /root/backup.tar --bundle /root/bundle --lost cp1
       # Restore the newest scheduled backup on another network
-      kfctl restore s3://backups/prod --identity /root/key.txt --vip 10.1.0.100
+      kfctl restore s3://backups/prod --identity /root/key.txt --lost cp1 --vip 10.1.0.100
+      # Undo an accidental deletion
+      kfctl restore --snapshot etcd-20261222T060000Z --discard-current-data
     """
-    from kfctl.actions.restore import RestoreOptions, restore
+    from kfctl.actions.restore import Restore
+    from kfctl.actions.restore_cluster import RestoreOptions
+    from kfctl.actions.restore_decision import Request
 
+    if discard and not (snapshot or from_host):
+        raise click.UsageError("--discard-current-data needs --snapshot or --from-host")
+    if sync and (snapshot or from_host):
+        raise click.UsageError("--sync cannot be used with --snapshot or --from-host")
     options = RestoreOptions(
         operator_config=config_of(context),
-        source=source if source.startswith("s3://") else str(Path(source).resolve()),
+        source=source if not source or source.startswith("s3://") else str(Path(source).resolve()),
         bundles=tuple(directory.absolute() for directory in bundle),
         identity=identity,
         address=address,
@@ -107,4 +163,6 @@ def command(
         s3_endpoint=s3_endpoint,
         ignored=ignored,
     )
-    restore(options, sources, timeout, output, yes=yes, dry_run=dry_run)
+    names, moves = tuple(name for each in lost for name in each), bool(vip or endpoint or service_addresses)
+    request = Request(options.source, names, snapshot, from_host, discard, sync, moves)
+    Restore(request, options, sources, timeout, output, yes, dry_run).run()

@@ -77,7 +77,7 @@ def multi_minor_option(function: F) -> F:
 def command() -> None:
     """Upgrade or roll back Kubernetes.
 
-    To upgrade Kubefort itself, use `kfctl self-upgrade`.
+    To pause, resume or abort an upgrade, use `kfctl operation`. To upgrade Kubefort itself, use `kfctl self-upgrade`.
     """
 
 
@@ -127,6 +127,11 @@ def plan(
 
 @command.command()
 @click.argument("version")
+@click.option(
+    "--component",
+    type=click.Choice(["etcd", "kubelet", "containerd"]),
+    help="Upgrade only this component.",
+)
 @multi_minor_option
 @ignore_option
 @upgrade_options
@@ -139,6 +144,7 @@ def plan(
 def apply(
     context: click.Context,
     version: str,
+    component: UpgradableComponent | None,
     multi_minor: bool,
     options: UpgradeArguments,
     bundles: tuple[Path, ...],
@@ -161,10 +167,15 @@ def apply(
     With a single control-plane host, the Kubernetes API is briefly unavailable.
 
     With --multi-minor, the coordinator queues one upgrade for each minor version. If one stops, the rest stay queued
-    until you run `kfctl upgrade resume`.
+    until you run `kfctl operation resume`.
 
-    The coordinator does the work and continues if you close kfctl. To follow it again, run `kfctl operation watch`. If
-    the upgrade fails, fix the cause and run the same command again, or run `kfctl upgrade rollback`.
+    With --component, VERSION names the bundle that has the new binary; see `kfctl bundle list`. Nothing is downloaded.
+    etcd can advance by one minor version at a time, and the kubelet must stay within the cluster's minor version. For
+    containerd, a bundle's version (with a leading "v") upgrades containerd and runc on the hosts that got them from a
+    bundle. A package version upgrades the other hosts, from their own package repositories.
+
+    The coordinator does the work and continues if you close kfctl. To follow, pause or abort it, use `kfctl operation`.
+    If the upgrade fails, fix the cause and run the same command again, or run `kfctl upgrade rollback`.
 
     \b
     Examples:
@@ -172,13 +183,24 @@ def apply(
       kfctl upgrade apply v1.36.7 --bundle /root/bundle --max-unavailable 2
       # Upgrade w1 first, and wait an hour before the other workers
       kfctl upgrade apply v1.36 --canary w1 --soak 1h
+      # Upgrade only etcd, to the version in the v1.36.7 bundle
+      kfctl upgrade apply --component etcd v1.36.7 --bundle /root/bundle
+      # Upgrade only the containerd package
+      kfctl upgrade apply --component containerd 1.7.27-1
     """
-    from kfctl.actions.upgrade import apply, show_plan
+    from kfctl.actions.operation import perform
+    from kfctl.actions.upgrade import apply, of_component, show_plan
     from kfctl.actions.upgrade_target import choose, download
     from kfctl.api.client import call
     from kfctl.output.progress import reporter
 
     config = config_of(context)
+    if component and multi_minor:
+        raise click.UsageError("--component cannot be used with --multi-minor")
+    if component:
+        arguments = run(of_component(config, component, version, options, () if dry_run else bundles))
+        run(perform(config, "upgrade-component", arguments, timeout, dry_run, output))
+        return
     if dry_run:
         run(show_plan(config, version, options, sources, output, bundles, multi_minor=multi_minor))
         return
@@ -188,54 +210,6 @@ def apply(
         download(config, target, sources, report)
         version = target.version
     run(apply(config, version, options, bundles, timeout, output, multi_minor=multi_minor))
-
-
-@command.command()
-@click.argument("name", type=click.Choice(["etcd", "kubelet", "containerd"]))
-@click.argument("version")
-@upgrade_options
-@ignore_option
-@bundle_option
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
-def component(
-    context: click.Context,
-    name: UpgradableComponent,
-    version: str,
-    options: UpgradeArguments,
-    bundles: tuple[Path, ...],
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-) -> None:
-    """Upgrade only etcd, the kubelet or containerd.
-
-    The upgrade rolls out with the same health checks as `kfctl upgrade apply`.
-
-    For etcd and the kubelet, VERSION is the Kubernetes version of the bundle that contains the new binary; see
-    `kfctl bundle list`. etcd can advance by one minor version at a time. The kubelet must stay within the cluster's
-    minor version.
-
-    For containerd, the Kubernetes version of a bundle (with a leading "v") upgrades containerd and runc on the hosts
-    that got them from a bundle. A package version upgrades the other hosts, from their own package repositories.
-
-    \b
-    Examples:
-      # Upgrade etcd to the version in the v1.36.7 bundle
-      kfctl upgrade component etcd v1.36.7 --bundle /root/bundle
-      # Upgrade the containerd package
-      kfctl upgrade component containerd 1.7.27-1
-      # Upgrade containerd and runc to the versions in the v1.36.7 bundle
-      kfctl upgrade component containerd v1.36.7 --bundle /root/bundle
-    """
-    from kfctl.actions.operation import perform
-    from kfctl.actions.upgrade import of_component
-
-    config = config_of(context)
-    arguments = run(of_component(config, name, version, options, () if dry_run else bundles))
-    run(perform(config, "upgrade-component", arguments, timeout, dry_run, output))
 
 
 @command.command()
@@ -266,71 +240,6 @@ def rollback(context: click.Context, options: UpgradeArguments, timeout: float, 
 
 
 @command.command()
-@mutating()
-@output_option
-@click.pass_context
-def pause(context: click.Context, dry_run: bool, output: Output) -> None:
-    """Pause the upgrade after its current phase.
-
-    The cluster keeps running with hosts on both versions. To continue, run `kfctl upgrade resume`.
-
-    \b
-    Examples:
-      # Pause the upgrade
-      kfctl upgrade pause
-    """
-    _on_latest_upgrade(context, "pause", dry_run=dry_run, output=output)
-
-
-@command.command()
-@mutating()
-@output_option
-@click.pass_context
-def abort(context: click.Context, dry_run: bool, output: Output) -> None:
-    """Abort the upgrade without rolling it back.
-
-    The cluster keeps running with hosts on both versions. Afterwards, run `kfctl upgrade resume` to continue or
-    `kfctl upgrade rollback` to return to the previous version.
-
-    \b
-    Examples:
-      # Abort the upgrade
-      kfctl upgrade abort
-    """
-    _on_latest_upgrade(context, "abort", dry_run=dry_run, output=output)
-
-
-@command.command()
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
-def resume(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
-    """Resume a failed, paused or aborted upgrade.
-
-    The command shows the progress of the upgrade until it ends.
-
-    \b
-    Examples:
-      # Resume the upgrade
-      kfctl upgrade resume
-    """
-    _on_latest_upgrade(context, "resume", timeout=timeout, ignored=(), dry_run=dry_run, output=output)
-
-
-def _on_latest_upgrade(context: click.Context, verb: str, **values: Any) -> None:
-    """Run `kfctl operation VERB` on the most recent upgrade."""
-    from kubefort.model.fleet import NO_HOSTS
-
-    from kfctl.actions.upgrade import newest
-    from kfctl.api.client import call
-    from kfctl.commands import operation
-
-    id = newest(call(config_of(context), lambda client: client.overview(NO_HOSTS))).id
-    context.invoke(getattr(operation, verb), id=id, **values)
-
-
-@command.command()
 @click.option(
     "--watch", "-w", is_flag=True, help="Show progress until the upgrade ends. Exit with 1 if it does not succeed."
 )
@@ -348,9 +257,14 @@ def status(context: click.Context, watch: bool, timeout: float, output: Output) 
       # Watch the upgrade from another terminal
       kfctl upgrade status --watch
     """
-    from kfctl.actions.upgrade import show_status
+    from kubefort.model.fleet import NO_HOSTS
 
+    from kfctl.actions.operation import watch_operation
+    from kfctl.actions.upgrade import newest, show_status
+    from kfctl.api.client import call
+
+    config = config_of(context)
     if watch:
-        _on_latest_upgrade(context, "watch", timeout=timeout, output=output)
+        run(watch_operation(config, newest(call(config, lambda client: client.overview(NO_HOSTS))).id, timeout, output))
     else:
-        run(show_status(config_of(context), output))
+        run(show_status(config, output))

@@ -85,29 +85,3 @@ def move(context: click.Context, host: str, timeout: float, dry_run: bool, outpu
     from kfctl.actions.operation import perform
 
     run(perform(config_of(context), "vip-move", VipMoveArguments(host), timeout, dry_run, output))
-
-
-@command.command("rotate-key")
-@timeout_option("15m")
-@mutating()
-@output_option
-@click.pass_context
-def rotate_key(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
-    """Rotate the key that authenticates VRRP advertisements.
-
-    All control-plane hosts must be reachable. The virtual IP stays available. If advertisements are not authenticated
-    yet, this command turns authentication on. Service addresses have a separate key, which is also rotated. That
-    needs the nodes that may hold them.
-
-    The coordinator also rotates the key automatically every 30 days.
-
-    \b
-    Examples:
-      # Rotate the key now
-      kfctl vip rotate-key
-    """
-    from kubefort.model.operation import VipRotateKeyArguments
-
-    from kfctl.actions.operation import perform
-
-    run(perform(config_of(context), "vip-rotate-key", VipRotateKeyArguments(), timeout, dry_run, output))

@@ -24,9 +24,7 @@ def problems(spec: NodeSpec | None, host: str) -> Iterator[Problem]:
             damaged,
             "the coordinator's keys and database cannot be rebuilt; if you have an intact copy of a key, put it back",
             f"{_STOP} && {_MOVE.format(paths.COORDINATOR)}",
-            "kfctl coordinator restore BACKUP",
-            "kfctl bundle add DIR",
-            "kfctl coordinator confirm    # once the agents have connected",
+            "kfctl restore BACKUP --bundle DIR",
         )
     if _has_lost_data(paths.REPLICA, None):
         why = "the coordinator gets a new copy of its state from etcd"

@@ -145,7 +145,7 @@ def same_cluster(member: Member, ca: str) -> None:
     if fleet_ca.fleet_id(member.identity.ca) != fleet_ca.fleet_id(ca):
         raise Refused(
             f"this host is a member of another cluster, whose coordinator is {member.fleet_address}",
-            "run `kfctl reset HOST` in that cluster; if it no longer exists, run `kfctl reset --local` on this host",
+            "run `kfctl node remove HOST` in that cluster; if it no longer exists, run `kfctl reset` on this host",
         )
 
 
@@ -182,7 +182,7 @@ async def wait_for_cleanup(note: Callable[[str], None], timeout: float = CLEANUP
         if time.monotonic() > end:
             raise KubefortError(
                 f"the agent has not finished the reset of this host after {timeout:.0f} s",
-                "check `journalctl -u kubefort-agent`, or run `kfctl reset --local`",
+                "check `journalctl -u kubefort-agent`, or run `kfctl reset`",
             )
         await asyncio.sleep(0.5)
 

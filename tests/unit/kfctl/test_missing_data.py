@@ -27,7 +27,7 @@ def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeDisks:
     return disks
 
 
-@pytest.mark.parametrize("command", ["status", "doctor", "init --bundle .", "reset --local --yes"])
+@pytest.mark.parametrize("command", ["status", "doctor", "init --bundle .", "reset --yes", "restore --yes"])
 def test_commands_name_the_mount(kfctl: Kfctl, command: str) -> None:
     result = kfctl("--kfctl-config", "absent.json", *command.split())
     assert result.exit_code != 0

@@ -39,31 +39,31 @@ def generate(options: str) -> None:
 
 
 @pytest.fixture(params=["bundle", "package"])
-def signed(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[str, Path]:
-    """Return a kfctl command, and the file in ./dir that it signs."""
+def signed(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the file in ./dir that `kfctl sign` signs."""
     monkeypatch.chdir(tmp_path)
     if request.param == "bundle":
-        return request.param, bundle(tmp_path / "dir") / "manifest.json"
-    return request.param, release(tmp_path / "dir", "2.0") / "SHA256SUMS"
+        return bundle(tmp_path / "dir") / "manifest.json"
+    return release(tmp_path / "dir", "2.0") / "SHA256SUMS"
 
 
 @pytest.mark.parametrize("options", [P256, f"{P256} -aes256 -pass pass:secret", "-algorithm RSA"])
-def test_openssl(signed: tuple[str, Path], options: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    command, file = signed
+def test_openssl(signed: Path, options: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = signed
     generate(options)
     monkeypatch.setenv("KUBEFORT_KEY_PASSWORD", "secret")
-    assert kfctl(f"{command} sign dir --key key --dry-run") == 0
-    assert kfctl(f"{command} verify dir --key pub") != 0
-    assert kfctl(f"{command} sign dir --key key") == 0
+    assert kfctl("sign dir --key key --dry-run") == 0
+    assert kfctl("verify dir --key pub") != 0
+    assert kfctl("sign dir --key key") == 0
     Path("raw").write_bytes(base64.b64decode(Path(f"{file}.sig").read_bytes()))
     tool(f"openssl dgst -sha256 -verify pub -signature raw {file}")
 
     file.write_text(file.read_text() + "\n")
-    assert kfctl(f"{command} verify dir --key pub") != 0
+    assert kfctl("verify dir --key pub") != 0
     tool(f"openssl dgst -sha256 -sign key -passin pass:secret -out {file}.sig {file}")
-    assert kfctl(f"{command} verify dir --key pub") == 0
+    assert kfctl("verify dir --key pub") == 0
     Path("other").write_text(key_pair(Path("other.key")))
-    assert kfctl(f"{command} verify dir --key other") != 0
+    assert kfctl("verify dir --key other") != 0
 
 
 @pytest.fixture(scope="module")
@@ -73,19 +73,19 @@ def cosign() -> Path:
 
 
 @pytest.mark.slow
-def test_cosign(cosign: Path, signed: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    command, file = signed
+def test_cosign(cosign: Path, signed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = signed
     monkeypatch.setenv("COSIGN_PASSWORD", "secret")
     generate(P256)
-    assert kfctl(f"{command} sign dir --key key") == 0
+    assert kfctl("sign dir --key key") == 0
     tool(f"{cosign} verify-blob --key pub --insecure-ignore-tlog --signature {file}.sig {file}")
 
     tool(f"{cosign} generate-key-pair")
     for output in ("--output-signature", "--new-bundle-format --bundle"):
         Path(f"{file}.sig").unlink()
         tool(f"{cosign} sign-blob --key cosign.key --tlog-upload=false {output} {file}.sig {file}")
-        assert kfctl(f"{command} verify dir --key cosign.pub") == 0
-        assert kfctl(f"{command} verify dir --key pub") != 0
+        assert kfctl("verify dir --key cosign.pub") == 0
+        assert kfctl("verify dir --key pub") != 0
     assert "messageSignature" in json.loads(Path(f"{file}.sig").read_text())
 
 
@@ -95,7 +95,7 @@ def test_unsupported_and_private_keys_are_invalid(
 ) -> None:
     monkeypatch.chdir(bundle(tmp_path))
     generate(options)
-    assert kfctl("bundle sign . --key key") != 0
+    assert kfctl("sign . --key key") != 0
     good, private = key_pair(Path("good")), Path("good").read_text()
     found = validate(Cluster("v1.36.2", trusted_keys=(good, Path("pub").read_text(), private, good + private, "")))
     assert [each.path for each in found] == [f"trustedKeys[{index}]" for index in range(1, 5)]
@@ -113,7 +113,7 @@ def test_config_validate_runs_only_signed_binaries(tmp_path: Path, monkeypatch: 
     Path("cluster.yaml").write_text(json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}))
     command = "config validate cluster.yaml --bundle dir"
     assert kfctl(command) != 0
-    assert kfctl("bundle sign dir --key key") == 0
+    assert kfctl("sign dir --key key") == 0
     binary.write_text(script.replace("echo signed", "echo forged"))
     assert kfctl(command) != 0
     assert not Path("ran").exists()

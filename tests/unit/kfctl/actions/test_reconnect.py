@@ -56,7 +56,7 @@ def test_agent_and_kfctl_follow_a_verified_coordinator(
 ) -> None:
     config, before = tmp_path / "kfctl.json", (paths.IDENTITY / "tls.crt").read_text()
     credentials.save(config, credentials.Operator(f"{OLD}:7444", coordinator.operator().identity))
-    assert kfctl("reconnect", f"127.0.0.1:{coordinator.enrolment_port}").exit_code == 0
+    assert kfctl("address", "reconnect", f"127.0.0.1:{coordinator.enrolment_port}").exit_code == 0
     assert (tried(), restarted) == (["127.0.0.1"], [enrolment.AGENT])
     assert credentials.read(config).address == f"127.0.0.1:{coordinator.port}"
     assert (paths.IDENTITY / "tls.crt").read_text() == before
@@ -71,14 +71,14 @@ def test_nothing_changes_unless_the_coordinator_accepts_the_host(
     elif case == "unknown host":
         fake.failures["WatchOwnOperation"] = Refused("w1 not found")
     address = CLOSED if case == "no answer" else f"127.0.0.1:{coordinator.enrolment_port}"
-    result = kfctl("reconnect", address, *(["--dry-run"] if case == "dry run" else []))
+    result = kfctl("address", "reconnect", address, *(["--dry-run"] if case == "dry run" else []))
     assert (result.exit_code == 0) == (case == "dry run")
     assert (tried(), restarted) == ([OLD], [])
 
 
 def test_moved_host_does_not_need_an_answer_and_keeps_the_previous_address(kfctl: Kfctl) -> None:
     store_spec("10.9.0.2")
-    assert json.loads(kfctl("reconnect", CLOSED, "-o", "json").stdout)["status"] == "waiting"
+    assert json.loads(kfctl("address", "reconnect", CLOSED, "-o", "json").stdout)["status"] == "waiting"
     assert tried() == ["127.0.0.1", OLD]
 
 
@@ -88,7 +88,7 @@ def test_machine_outside_the_cluster_updates_only_kfctl(
     shutil.rmtree(paths.IDENTITY)
     config = tmp_path / "kfctl.json"
     credentials.save(config, credentials.Operator(f"{OLD}:{coordinator.port}", coordinator.operator().identity))
-    assert kfctl("reconnect", "127.0.0.1").exit_code == 0
+    assert kfctl("address", "reconnect", "127.0.0.1").exit_code == 0
     assert (credentials.read(config).address, restarted) == (f"127.0.0.1:{coordinator.port}", [])
 
 

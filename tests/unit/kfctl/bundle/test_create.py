@@ -275,7 +275,7 @@ def test_verify_lists_each_damaged_file(release: Site, tmp_path: Path) -> None:
     (directory / "bin" / "kubelet").write_bytes(b"A kubelet")
     (directory / "images" / "etcd.tar").unlink()
     (directory / "bin" / "crictl").write_bytes(b"short")
-    result = CliRunner().invoke(cli, ["bundle", "verify", str(directory)])
+    result = CliRunner().invoke(cli, ["verify", str(directory)])
     assert result.exit_code == 1
     lines = result.stderr.splitlines()
     assert lines[0].endswith("3 of 14 files are damaged:")

@@ -7,7 +7,9 @@ import os
 from pathlib import Path
 
 import pytest
+from click.testing import Result
 from kfctl.actions import upgrade_target
+from kfctl.api.client import Client
 from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ApplyArguments, Plan
@@ -93,3 +95,39 @@ def test_a_new_version_is_downloaded_after_the_file_was_checked_and_never_in_a_d
         (False, False),
     ]
     assert sent[-1][1].drain.delete_emptydir_data
+
+
+def edit(kfctl: Kfctl, monkeypatch: pytest.MonkeyPatch, editor: str, *flags: str) -> Result:
+    monkeypatch.setenv("KUBE_EDITOR", editor)
+    return kfctl("config", "edit", *flags)
+
+
+def test_edit_applies_the_edited_settings(kfctl: Kfctl, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (edit(kfctl, monkeypatch, "true").exit_code, fake.requests("StartPlan")) == (0, [])
+    result = edit(kfctl, monkeypatch, "sed -i '$a store: sqlite'", "--max-unavailable=2")
+    (request,) = fake.requests("StartPlan")
+    sent = document.decode(request.arguments, ApplyArguments, "")
+    assert (result.exit_code, request.dry_run, sent.max_unavailable) == (0, False, "2")
+    assert sent.content.endswith(CONTENT + b"store: sqlite\n")
+    assert not Path(sent.name).exists()
+
+
+@pytest.mark.parametrize(("store", "changes_meanwhile"), [("mysql", False), ("sqlite", True)])
+def test_an_edit_that_is_not_applied_is_kept(
+    kfctl: Kfctl,
+    fake: FakeCoordinator,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    store: str,
+    changes_meanwhile: bool,
+) -> None:
+    async def cluster_file(_: Client) -> dict[str, str]:
+        return {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "name": names.pop()}
+
+    names = ["a", "b" if changes_meanwhile else "a"]
+    monkeypatch.setattr(Client, "cluster_file", cluster_file)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    result = edit(kfctl, monkeypatch, f"sed -i '$a store: {store}'")
+    (kept,) = tmp_path.glob("kfctl-edit-*/cluster.yaml")
+    assert (result.exit_code, str(kept) in result.stderr, fake.requests("StartPlan")) == (1, True, [])
+    assert store in kept.read_text()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Coroutine
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -19,7 +20,7 @@ from kfctl.main import SECTIONS, cli
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, ComponentSettings
-from kubefort.model.operation import PhaseState
+from kubefort.model.operation import PhaseState, ResetArguments
 from kubefort.model.overview import Overview
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition, Event, Pending
@@ -288,7 +289,7 @@ def test_unwritable_output_file_is_reported(kfctl: Kfctl) -> None:
 
 @pytest.mark.parametrize("answer", ["n\n", "", "\n"])
 def test_unconfirmed_reset_aborts_and_suggests_yes(kfctl: Kfctl, fake: FakeCoordinator, answer: str) -> None:
-    result = kfctl("reset", "w1", "-o", "json", input=answer)
+    result = kfctl("node", "remove", "w1", "--no-drain", "-o", "json", input=answer)
     assert (result.exit_code, result.stdout) == (1, "")
     assert "[y/N]" in result.stderr
     assert "--yes" in result.stderr
@@ -297,13 +298,13 @@ def test_unconfirmed_reset_aborts_and_suggests_yes(kfctl: Kfctl, fake: FakeCoord
 
 def test_confirmed_reset_starts_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", kind="reset")]
-    assert kfctl("reset", "w1", input="y\n").exit_code == 0
+    assert kfctl("node", "remove", "w1", "--no-drain", input="y\n").exit_code == 0
     assert len(fake.requests("StartOperation")) == 1
 
 
 def test_reset_follows_its_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation(kind="reset", title="Reset w1"), operation("succeeded", kind="reset", title="Reset w1")]
-    result = kfctl("reset", "w1", "--yes", "--force")
+    result = kfctl("node", "remove", "w1", "--no-drain", "--yes", "--force")
     assert result.exit_code == 0
     assert result.stdout.splitlines()[-1] == "Reset w1: done."
     asked = fake.requests("StartOperation")[0]
@@ -312,14 +313,71 @@ def test_reset_follows_its_operation(kfctl: Kfctl, fake: FakeCoordinator) -> Non
 
 def test_reset_dry_run_lists_phases_and_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation(kind="reset")]
-    result = kfctl("reset", "w1", "--dry-run")
+    result = kfctl("node", "remove", "w1", "--no-drain", "--dry-run")
     assert result.stdout == "Dry run. These steps would run:\n  Check w1\n  Prepare w1\n"
     assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
 
 
-def test_reset_needs_a_host_or_local_not_both(kfctl: Kfctl) -> None:
-    assert kfctl("reset", "--yes").exit_code == 2
-    assert kfctl("reset", "w1", "--local", "--yes").exit_code == 2
+@pytest.mark.parametrize(
+    ("flags", "sent"),
+    [
+        ("", {"drain": {}}),
+        ("--force", {"force": True, "drain": {}}),
+        ("--no-drain", {}),
+        ("--replace-with=w2", {"successor": "w2"}),
+    ],
+)
+def test_remove_drains_unless_told_not_to(
+    kfctl: Kfctl, fake: FakeCoordinator, flags: str, sent: dict[str, Any]
+) -> None:
+    fake.states = [operation(kind="reset")]
+    assert kfctl("node", "remove", "w1", "--dry-run", *flags.split()).exit_code == 0
+    (request,) = fake.requests("StartOperation")
+    assert document.decode(request.arguments, ResetArguments, "") == msgspec.convert(
+        {"host": "w1", **sent}, ResetArguments
+    )
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "reset w1 --yes",  # it must not clean up this host instead
+        "node remove w1 --replace-with=w2 --force --yes",
+        "certs rotate fleet-ca --until=accept",
+        "certs rotate encryption-key --grace-period=1s",
+        "certs rotate vip-key --max-unavailable=2",
+        "upgrade apply v1.36.3 --component=etcd --multi-minor",
+        "etcd snapshot add",
+        "etcd snapshot add file name --from-s3",
+        "restore --discard-current-data",
+    ],
+)
+def test_arguments_that_conflict_are_usage_errors(kfctl: Kfctl, fake: FakeCoordinator, words: str) -> None:
+    assert (kfctl(*words.split()).exit_code, fake.asked) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("words", "kind", "sent"),
+    [
+        ("certs rotate sa-key --grace-period=1s", "rotate", {"keys": ["service-account"], "tokenRefreshS": 1.0}),
+        (
+            "certs rotate encryption-key --until=use",
+            "rotate",
+            {"keys": ["encryption"], "until": "use", "pods": "leave"},
+        ),
+        ("certs rotate fleet-ca --until=use", "rotate-fleet-ca", {"until": "use"}),
+        ("certs rotate snapshot-key --yes", "rotate-snapshot-key", {}),
+        ("upgrade apply v1.36.2 --component=etcd", "upgrade-component", {"version": "v1.36.2", "component": "etcd"}),
+        ("etcd snapshot add --from-s3 old", "etcd-snapshot-fetch", {"name": "old"}),
+    ],
+)
+def test_an_argument_chooses_the_operation(
+    kfctl: Kfctl, fake: FakeCoordinator, words: str, kind: str, sent: dict[str, Any]
+) -> None:
+    fake.states = [operation("succeeded")]
+    assert kfctl(*words.split()).exit_code == 0
+    (request,) = fake.requests("StartOperation")
+    assert (request.kind, json.loads(request.arguments).items() >= sent.items()) == (kind, True)
 
 
 def test_operation_resume_reports_repeated_failure(kfctl: Kfctl, fake: FakeCoordinator) -> None:

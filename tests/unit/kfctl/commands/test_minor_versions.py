@@ -199,7 +199,7 @@ def test_upgrade_uses_the_bundle_at_hand(
     assert (requested(fake), downloaded, site.server.requests) == (["v1.35.1"], [], [])
 
 
-@pytest.mark.parametrize("words", ["apply v1.35", "apply v1.35 --dry-run", "component etcd v1.35"])
+@pytest.mark.parametrize("words", ["apply v1.35", "apply v1.35 --dry-run", "apply --component etcd v1.35"])
 def test_a_command_with_a_bundle_stays_offline(
     kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, words: str
 ) -> None:

@@ -9,9 +9,8 @@ from kfctl.cli.rollout_options import rollout_options
 from tests.support.kfctl.cli import Kfctl
 
 COMMANDS = (
-    *("upgrade apply", "upgrade component", "upgrade rollback", "node reboot", "self-upgrade"),
-    *("convert", "apply", "restart", "load-balancer set"),
-    *("certs renew", "certs rotate-ca", "certs rotate-sa-key", "certs rotate-encryption-key"),
+    *("upgrade apply", "upgrade rollback", "node reboot", "self-upgrade", "apply", "config edit", "restart"),
+    *("address set", "certs renew", "certs rotate"),
 )
 
 

@@ -1,20 +1,17 @@
-"""`kfctl doctor` warns about one coordinator, and `kfctl etcd restore` takes over only when it may."""
+"""`kfctl doctor` warns about one coordinator."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import msgspec
 import pytest
-from kfctl.actions import leaderless
 from kfctl.output.formatting import duration
 from kubefort.diagnosis.cluster import findings
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview
-from kubefort.system import paths
 
-from tests.support.kfctl.cli import Kfctl, fake_binary
+from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.support.kfctl.overviews import FINE, HOST
 
@@ -48,47 +45,3 @@ def test_only_an_operation_that_returns_to_etcd_hides_the_warning(kind: str, war
     cluster = msgspec.structs.replace(THREE.cluster, store="etcd")
     operations = (msgspec.structs.replace(operation("running"), kind=kind),)
     assert bool([*single_coordinator(msgspec.structs.replace(THREE, cluster=cluster, operations=operations))]) == warns
-
-
-@pytest.mark.parametrize(
-    ("leader", "words", "answers", "takes_over", "restores"),
-    [
-        (True, "good --yes", "", False, True),
-        (False, "good --yes", "", True, True),
-        (False, "good", "n\n", False, False),
-        (False, "good --dry-run", "", False, False),
-        (False, "unknown --yes", "", False, False),
-    ],
-)
-def test_restore_takes_over_only_without_a_leader_and_with_consent(
-    kfctl: Kfctl,
-    fake: FakeCoordinator,
-    binaries: Path,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    leader: bool,
-    words: str,
-    answers: str,
-    takes_over: bool,
-    restores: bool,
-) -> None:
-    listed = [
-        {"name": "good", "kubernetesVersion": "v1"}
-        | dict.fromkeys(("created", "verified", "size", "revision", "keys"), 1)
-    ]
-    fake_binary(binaries, "kubefort-coordinator", f"echo '{json.dumps(listed)}'")
-    (tmp_path / "replica.db").touch()
-    monkeypatch.setattr(paths, "REPLICA", tmp_path / "replica.db")
-    monkeypatch.setattr(paths, "DATABASE", tmp_path / "kubefort.db")
-    fake.overview, fake.states, taken = THREE, [operation("succeeded")], []
-
-    async def has_leader(config: Path) -> bool:
-        return leader
-
-    async def take_over(config: Path) -> None:
-        taken.append(config)
-
-    monkeypatch.setattr(leaderless, "has_leader", has_leader)
-    monkeypatch.setattr(leaderless, "take_over", take_over)
-    kfctl("etcd", "restore", *words.split(), input=answers)
-    assert (bool(taken), bool(fake.requests("StartOperation"))) == (takes_over, restores)

@@ -172,7 +172,7 @@ def test_the_coordinator_plans_a_multi_minor_upgrade(kfctl: Kfctl, fake: FakeCoo
 def test_resume_ignores_an_upgrade_that_has_not_started(kfctl: Kfctl, fake: FakeCoordinator, status: str) -> None:
     later = operation(status, "upgrade-2", "upgrade", phases=(), created=2.0, after="upgrade-1")
     fake.overview = Overview("9.9.9", 9.0, operations=(operation("paused", "upgrade-1", "upgrade"), later))
-    assert kfctl("upgrade", "resume").exit_code == 0
+    assert kfctl("operation", "resume").exit_code == 0
     assert [request.id for request in fake.requests("ResumeOperation")] == ["upgrade-1"]
 
 
@@ -191,19 +191,26 @@ def test_rollback_requests_previous_version(kfctl: Kfctl, fake: FakeCoordinator)
     assert (asked(fake).version, asked(fake).rollback) == ("v1.35.6", True)
 
 
-@pytest.mark.parametrize(("verb", "call"), [("pause", "AbortOperation"), ("abort", "AbortOperation")])
-def test_pause_and_abort_default_to_newest_upgrade(kfctl: Kfctl, fake: FakeCoordinator, verb: str, call: str) -> None:
-    upgrades = (operation(id="upgrade-2", kind="upgrade", created=2.0), operation("failed", "upgrade-1", "upgrade"))
-    fake.overview = Overview("9.9.9", 9.0, operations=(*upgrades, operation(created=9.0)))
-    assert kfctl("upgrade", verb).exit_code == 0
-    assert [(r.id, r.pause) for r in fake.requests(call)] == [("upgrade-2", verb == "pause")]
-
-
-def test_the_newest_upgrade_is_resumed(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert "no upgrade" in kfctl("upgrade", "resume").output
-    fake.overview = Overview("9.9.9", 9.0, operations=(operation("paused", "upgrade-2", "upgrade"),))
-    assert kfctl("upgrade", "resume").exit_code == 0
-    assert [r.id for r in fake.requests("ResumeOperation")] == ["upgrade-2"]
+@pytest.mark.parametrize(
+    ("verb", "statuses", "chosen"),
+    [
+        ("pause", ("failed", "running", "queued"), ["op-1"]),
+        ("pause", ("running", "running"), []),
+        ("pause", ("paused",), []),
+        ("abort", ("failed", "running"), ["op-1"]),
+        ("abort", ("paused", "succeeded"), ["op-0"]),
+        ("resume", ("aborted", "paused", "running"), ["op-1"]),
+        ("resume", ("aborted", "succeeded"), ["op-0"]),
+        ("resume", ("failed", "paused"), []),
+    ],
+)
+def test_without_an_id_only_an_unambiguous_operation_is_chosen(
+    kfctl: Kfctl, fake: FakeCoordinator, verb: str, statuses: tuple[str, ...], chosen: list[str]
+) -> None:
+    operations = tuple(operation(status, f"op-{number}") for number, status in enumerate(statuses))
+    fake.overview = Overview("9.9.9", 9.0, operations=(*operations, operation("failed", "old", superseded_by="op-0")))
+    assert kfctl("operation", verb).exit_code == (0 if chosen else 1)
+    assert [each.id for each in (*fake.requests("AbortOperation"), *fake.requests("ResumeOperation"))] == chosen
 
 
 def test_status_shows_phases_and_host_versions(kfctl: Kfctl, fake: FakeCoordinator) -> None:

@@ -61,7 +61,7 @@ def test_doctor_reports_certificates_that_need_action(certificate: CertificateSt
 
 def test_rotate_ca_sends_its_flags(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     fake.states = [operation("succeeded", warnings=("the API is unavailable",))]
-    result = kfctl("certs", "rotate-ca", "--ca=etcd", "--until=accept")
+    result = kfctl("certs", "rotate", "ca", "--ca=etcd", "--until=accept")
     assert (result.exit_code, "Warning: the API is unavailable." in result.stderr) == (0, True), result.output
     (request,) = fake.requests("StartOperation")
     assert request.kind == "rotate"

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
-from kfctl.actions import adopt, restore
+from kfctl.actions import adopt
 from kfctl.actions.adopt_config import KubeadmState
 from kfctl.cli import exit_codes
 from kfctl.local import this_host
@@ -37,7 +37,6 @@ from kubefort.pki import identity
 from kubefort.system import paths
 
 from tests.support import signing
-from tests.support.kfctl import restores
 from tests.support.kfctl.cli import COMMANDS as ALL
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
@@ -63,15 +62,14 @@ COMMANDS = {
     "node drain": "w1",
     "node label": "w1 disk=ssd",
     "node taint": "w1 gpu:NoSchedule",
-    "node set-address": "w1 10.0.0.9",
+    "address set": "w1 10.0.0.9",
     "node reboot": "w1 --yes",
     "node power status": "w1",
     "node power on": "w1",
     "node power off": "w1 --yes",
     "node power cycle": "w1 --yes",
     "node fence": "w1 --yes",
-    "node remove": "w1 --yes",
-    "node replace": "cp1 --with cp4 --yes",
+    "node remove": "cp1 --replace-with cp4 --yes",
     "node revoke": "cp1 --yes",
     "node readmit": "cp1",
     "node pause": "cp1 --duration 2h",
@@ -80,11 +78,11 @@ COMMANDS = {
     "logs": "etcd",
     "vip status": "",
     "vip move": "cp1",
-    "vip rotate-key": "",
     "etcd rebuild": "cp2",
     "etcd defrag": "",
     "plan": "",
     "apply": "-f changed.yaml",
+    "config edit": "",
     "doctor": "",
     "support-bundle": "cp1 w9",
     "operation list": "",
@@ -96,45 +94,27 @@ COMMANDS = {
     "certs renew": "--host cp1",
     "certs csr": "",
     "certs import": "signed.crt",
-    "certs rotate-ca": "",
-    "certs rotate-sa-key": "",
-    "certs rotate-encryption-key": "",
-    "certs rotate-fleet-ca": "--yes",
-    "certs rotate-snapshot-key": "--yes",
+    "certs rotate": "ca",
     "upgrade plan": "v1.36.3",
     "upgrade apply": "v1.36.3",
     "upgrade status": "",
-    "upgrade pause": "",
-    "upgrade abort": "",
-    "upgrade resume": "",
     "upgrade rollback": "",
-    "upgrade component": "etcd v1.36.3",
     "self-upgrade": "0.2.0",
     "config validate": "cluster.yaml",
     "bundle create": "v1.36.2 --dry-run",
     "bundle add": "bundle",
-    "bundle verify": "bundle",
-    "bundle sign": "bundle --key release.key",
+    "verify": "bundle",
+    "sign": "bundle --key release.key",
     "bundle list": "",
-    "package sign": "release --key release.key",
-    "package verify": "release",
     "etcd snapshot save": "",
     "etcd snapshot add": "snapshot.db",
-    "etcd snapshot fetch": "",
     "etcd snapshot list": "",
     "etcd snapshot verify": "before",
     "etcd snapshot delete": "before --yes",
-    "etcd restore": "before --yes",
     "backup": "backup.tar --dry-run",
-    "restore": "backup.tar --dry-run",
-    "coordinator restore": "backup.tar --dry-run",
-    "coordinator confirm": "--yes",
-    "coordinator force-sync": "cp1 --yes",
-    "coordinator store": "etcd",
-    "convert": "--component etcd --to systemd",
+    "restore": "--snapshot before --discard-current-data --yes",
     "restart": "etcd",
     "shutdown": "--yes",
-    "load-balancer set": "haproxy",
     "metrics setup": "scrape --dry-run",
     "operator list": "",
     "operator request": "",
@@ -143,11 +123,11 @@ COMMANDS = {
     "operator set-role": "alice viewer",
     "audit": "",
     "operator revoke": "admin@laptop --yes",
-    "reset": "w1 --yes",
+    "reset": "--dry-run",
     "version": "",
     "accept-data": "cp1 --yes",
-    "relocate": "--yes",
-    "reconnect": "127.0.0.1:PORT --dry-run",
+    "address relocate": "--yes",
+    "address reconnect": "127.0.0.1:PORT --dry-run",
 }
 
 
@@ -191,7 +171,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         return kubeadms()
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(restore, "_prepare", lambda *_, **__: restores.plan("backup.tar"))
+    monkeypatch.setenv("KUBE_EDITOR", "cp changed.yaml")
     for name in ("RUN", "INCOMING", "DATABASE", "REPLICA"):
         monkeypatch.setattr(paths, name, tmp_path / name)
     monkeypatch.setattr(adopt, "_read_cluster", read_cluster)
@@ -237,7 +217,6 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     components = {"etcd": {"extraArgs": {"v": "4"}}}
     Path("changed.yaml").write_text(json.dumps({**settings, "hosts": [], "components": components}))
     signing.key_pair(tmp_path / "release.key")
-    signing.release(tmp_path / "release", "0.2.0")
     Path("bundle").mkdir()
     Path("bundle/manifest.json").write_text('{"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6", "artifacts": []}')
 
@@ -253,9 +232,9 @@ def test_json_output_of_every_command_matches_documented_shape(
             "PIN", identity.certificate_hash(fake.ca.pem)
         )
         own = ("--kfctl-config", "new.json") if command in ("operator request", "operator accept") else ()
-        if command == "relocate":
+        if command == "address relocate":
             paths.DATABASE.touch()
-        if command == "reconnect":  # the commands before it need a host that has not joined
+        if command == "address reconnect":  # the commands before it need a host that has not joined
             fake.ca.identity("cp1").save(paths.IDENTITY)
             paths.AGENT_CONFIG.write_text(f"coordinator: [192.0.2.9:{coordinator.port}]")
         result = kfctl(*own, *command.split(), "-o", "json", *typed.split())

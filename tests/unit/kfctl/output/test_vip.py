@@ -146,26 +146,26 @@ def test_status_from_another_version_still_shows_holder() -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "kind"),
-    [(("move", "cp2"), "vip-move"), (("move",), "vip-move"), (("rotate-key",), "vip-rotate-key")],
+    [("vip move cp2", "vip-move"), ("vip move", "vip-move"), ("certs rotate vip-key", "vip-rotate-key")],
 )
 def test_move_and_rotate_key_start_and_follow_an_operation(
-    kfctl: Kfctl, fake: FakeCoordinator, arguments: tuple[str, ...], kind: str
+    kfctl: Kfctl, fake: FakeCoordinator, arguments: str, kind: str
 ) -> None:
     fake.states = [operation("running"), operation("succeeded")]
-    result = kfctl("vip", *arguments)
+    result = kfctl(*arguments.split())
     assert result.exit_code == 0, result.output
     (request,) = fake.requests("StartOperation")
     assert request.kind == kind
-    if arguments == ("move", "cp2"):
+    if arguments.endswith("cp2"):
         assert msgspec.json.decode(request.arguments, type=VipMoveArguments).host == "cp2"
     else:
         assert request.arguments == b"{}"
 
 
-@pytest.mark.parametrize("command", ["move", "rotate-key"])
+@pytest.mark.parametrize("command", ["vip move", "certs rotate vip-key"])
 def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
     fake.states = [operation()]
-    result = kfctl("vip", command, "--dry-run")
+    result = kfctl(*command.split(), "--dry-run")
     assert result.output == "Dry run. These steps would run:\n  Check w1\n  Prepare w1\n"
     assert fake.requests("StartOperation")[0].dry_run
     assert fake.requests("WatchOperation") == []

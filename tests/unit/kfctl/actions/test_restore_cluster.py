@@ -1,4 +1,4 @@
-"""`kfctl restore` checks before it changes anything, asks once, and continues after an interruption."""
+"""On a new host, `kfctl restore` checks before it changes anything, asks once, and continues an interrupted run."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl.actions import backup, bundles, restore
+from kfctl.actions import backup, bundles, restore_cluster
 from kfctl.local import this_host
 from kfctl.main import cli
 from kubefort.model import document
-from kubefort.model.restore import RestorePlan
+from kubefort.model.restore import RestorePlan, StoredState
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import files, paths
@@ -44,19 +44,26 @@ def started(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     for name in ("DATABASE", "REPLICA"):
         monkeypatch.setattr(paths, name, paths.COORDINATOR / name)
     files.write(tmp_path / "plan", document.encode(restores.plan(SOURCE)))
-    fake_binary(binaries, "kubefort-coordinator", f'mkdir -p "$2"; touch "$2/DATABASE"; cat {tmp_path}/plan')
+    files.write(
+        tmp_path / "state", document.encode(StoredState("127.0.0.1", {"cp1": "127.0.0.1"}, restores.CA.certificate))
+    )
+    prepare = f'mkdir -p "$2"; touch "$2/DATABASE"; cat {tmp_path}/plan'
+    fake_binary(
+        binaries, "kubefort-coordinator", f'case "$*" in *describe*) cat {tmp_path}/state;; *) {prepare};; esac'
+    )
     fake_binary(binaries, "kubefort-agent", "echo []")
     monkeypatch.setenv("KUBEFORT_PASSPHRASE", "secret")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(this_host, "advertise_address", address)
     monkeypatch.setattr(this_host, "hostname", lambda: "new1")
-    monkeypatch.setattr(restore, "PORTS", ())
-    monkeypatch.setattr(restore, "_finish", finish)
+    monkeypatch.setattr(restore_cluster, "PORTS", ())
+    monkeypatch.setattr(restore_cluster, "finish", finish)
     return plans
 
 
-def run(*words: str, source: str = SOURCE, input: str = "") -> Result:
-    return CliRunner().invoke(cli, ["restore", source, *words], input=input)
+def run(*words: str, source: str = SOURCE, lost: str = "cp1", input: str = "") -> Result:
+    config = str(paths.STATE / "kfctl.json")
+    return CliRunner().invoke(cli, ["--kfctl-config", config, "restore", source, f"--lost={lost}", *words], input=input)
 
 
 def is_untouched() -> bool:
@@ -67,6 +74,11 @@ def test_a_dry_run_and_a_no_say_what_is_lost_and_leave_nothing(started: list[Res
     for result, code in ((run("--dry-run"), 0), (run(input="n\n"), 1)):
         assert (result.exit_code, "after noon" in result.output) == (code, True), result.output
         assert (is_untouched(), started) == (True, [])
+
+
+def test_yes_does_not_take_a_silent_host_for_lost(started: list[RestorePlan]) -> None:
+    result = run("--yes", lost="")
+    assert (result.exit_code, "--lost cp1" in result.stderr, is_untouched(), started) == (1, True, True, [])
 
 
 def test_a_second_run_continues_without_the_backup_or_a_question(started: list[RestorePlan], binaries: Path) -> None:
@@ -108,10 +120,10 @@ def test_only_a_server_with_a_certificate_of_the_cluster_stops_the_restore(
     signed = ca.sign(identity.new_csr(key, "api"), "api", usages=("server",), lifetime=datetime.timedelta(days))
     files.write(tmp_path / "server.pem", key + signed)
     tls.load_cert_chain(tmp_path / "server.pem")
-    monkeypatch.setattr(restore, "PROBE_S", 60.0)
+    monkeypatch.setattr(restore_cluster, "PROBE_S", 60.0)
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=answer, daemon=True).start()
-        monkeypatch.setattr(restore, "PORTS", (server.getsockname()[1],))
+        monkeypatch.setattr(restore_cluster, "PORTS", (server.getsockname()[1],))
         result = run("--yes")
     assert (result.exit_code, "[OldControlPlane]" in result.output, is_untouched()) == (is_own, is_own, is_own)
 

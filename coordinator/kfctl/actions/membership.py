@@ -1,18 +1,37 @@
-"""Replace a host with another one, or readmit it with a new key."""
+"""Remove a host, replace it with another one, or readmit it with a new key."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+import click
 from kubefort.errors import Refused
 from kubefort.model.fleet import HostQuery
 from kubefort.model.operation import ResetArguments
 
 from kfctl.actions.init import join_command
+from kfctl.actions.operation import perform
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
+from kfctl.local import enrolment, this_host
 from kfctl.output.formatting import print_result
 from kfctl.output.progress import follow, raise_unless_succeeded, reporter
+
+
+def question(arguments: ResetArguments) -> str:
+    """Return the prompt for a removal, which says what it deletes."""
+    host = arguments.host
+    if arguments.successor:
+        return f"Remove {host} from the cluster? It must be powered off and must not be started again."
+    what = f"Remove {host} without draining it?" if arguments.drain is None else f"Drain {host} and remove it?"
+    return f"{what} Its containers and pod data will be deleted."
+
+
+async def remove(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
+    """Remove a host. A forced removal does not wait for the host's cleanup, so wait here if it is this host."""
+    await perform(config, "reset", arguments, timeout, False, output)
+    if arguments.force and arguments.host == this_host.hostname():
+        await enrolment.wait_for_cleanup(lambda text: click.echo(text, err=True), timeout)
 
 
 async def replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:

@@ -1,4 +1,4 @@
-"""`kfctl backup` and `kfctl coordinator restore` pass the secret to kubefort-coordinator only on standard input."""
+"""`kfctl backup` passes the secret to kubefort-coordinator only on standard input."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl.local import coordinator_setup, this_host
 from kfctl.main import cli
 
 from tests.support.kfctl.cli import fake_binary
@@ -43,25 +42,3 @@ def test_backup_does_not_prompt_with_recipient_or_environment_passphrase(
     monkeypatch.setenv("KUBEFORT_PASSPHRASE", "quiet")
     assert run_command(tmp_path, "backup", "file").exit_code == 0
     assert stdin_file.read_text() == "quiet\n"
-
-
-def test_restore_starts_the_coordinator_and_creates_credentials(
-    stdin_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    started = []
-
-    async def coordinator(address: str, config: Path) -> None:
-        started.append((address, config))
-
-    async def check(address: str) -> str:
-        return address
-
-    monkeypatch.setattr(coordinator_setup, "coordinator", coordinator)
-    monkeypatch.setattr(this_host, "check_address", check)
-    (tmp_path / "key").write_text("# public key: age1\nAGE-SECRET-KEY-1ABC\n")
-    words = ("coordinator", "restore", "file", "--identity", str(tmp_path / "key"), "--advertise-address", "10.0.0.2")
-    assert run_command(tmp_path, *words, "--dry-run").exit_code == 0
-    assert started == []
-    result = run_command(tmp_path, *words)
-    assert (result.exit_code, "10.0.0.2" in result.output) == (0, True), result.output
-    assert (stdin_file.read_text(), started) == ("AGE-SECRET-KEY-1ABC\n", [("10.0.0.2", tmp_path / "kfctl.json")])

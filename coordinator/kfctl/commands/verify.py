@@ -1,0 +1,44 @@
+"""kfctl verify: verify a bundle, or the packages of a Kubefort release."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from kfctl.cli.options import Output, output_option
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+@click.option(
+    "--key",
+    "keys",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Public key in PEM that must have made the signature. Can be repeated to accept any of several keys.",
+)
+@output_option
+def command(directory: Path, keys: tuple[Path, ...], output: Output) -> None:
+    """Verify the files of a bundle or a Kubefort release.
+
+    The command compares each file in DIR with its checksum in manifest.json or SHA256SUMS. With --key, it also verifies
+    the signature. It does not contact the coordinator.
+
+    \b
+    Examples:
+      # Verify a bundle after copying it
+      kfctl verify /root/bundle
+      # Verify the packages for a self-upgrade, and who signed them
+      kfctl verify /root/0.2.0 --key release.pub
+    """
+    from kfctl.bundle import signing
+    from kfctl.bundle.verify import verify_directory
+    from kfctl.output.formatting import print_result
+
+    found = verify_directory(directory, signing.public_keys(keys))
+    text = f"{directory}: verified {found.files} files of the {found}; {signing.describe(found.signer)}"
+    print_result(
+        output, text, "verified", kind=found.kind, version=found.version, files=found.files, signer=found.signer
+    )

@@ -1,0 +1,138 @@
+"""What `kfctl restore` does next, for each combination of what is lost and what the operator has said."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from kfctl.actions.restore_decision import ControlPlane, Facts, Refusal, Request, Served, Unserved, decide, found
+
+from tests.support.kfctl.fake_coordinator import operation
+
+NAMES = ("cp1", "cp2", "cp3")
+BACKUP, GONE = "/root/backup.tar", ("cp2", "cp3")
+
+NEW = Unserved("new1", "no answer", control_planes=NAMES, coordinator="cp1")
+SURVIVOR = replace(NEW, host="cp2", is_member=True, answering=("cp2", "cp3"))
+REPLICA = replace(NEW, host="cp1", is_member=True, state="replica", answering=("cp1",), snapshots=("good",))
+
+
+def served(*planes: dict[str, Any], **changes: Any) -> Served:
+    hosts = tuple(ControlPlane(f"cp{number}", **each) for number, each in enumerate(planes, 1))
+    return Served("10.0.0.1", hosts, snapshots=("good",), newest_snapshot="good", **changes)
+
+
+def no_quorum(*planes: dict[str, Any], **changes: Any) -> Served:
+    return served(*planes, has_quorum=False, **changes)
+
+
+UP: dict[str, Any] = {}
+OFF, REVOKED = {"agent": "disconnected"}, {"agent": "revoked"}
+CORRUPT, NO_DISK, STOPPED = {"etcd": "lost"}, {"etcd": "disk-missing"}, {"etcd": "none"}
+HEALTHY, ALONE = served(UP, UP, UP), no_quorum(UP, OFF, OFF)
+THREE_OF_FIVE = ("cp3", "cp4", "cp5")
+
+CASES: dict[str, tuple[Facts, Request, str]] = {
+    "healthy": (HEALTHY, Request(), "nothing"),
+    "healthy, with a backup": (HEALTHY, Request(BACKUP, NAMES), "nothing"),
+    "healthy, with a snapshot": (HEALTHY, Request(snapshot="good"), "HasQuorum"),
+    "healthy, with a host": (HEALTHY, Request(from_host="cp1"), "HasQuorum"),
+    "rollback": (HEALTHY, Request(snapshot="good", discard=True), "restore-etcd"),
+    "rollback to an unknown snapshot": (HEALTHY, Request(snapshot="bad", discard=True), "UnknownSnapshot"),
+    "rollback while a host is off": (served(UP, UP, OFF), Request(snapshot="good", discard=True), "NotAnswering"),
+    "a minority is off": (served(UP, UP, OFF), Request(lost=("cp3",)), "nothing"),
+    "older data": (replace(HEALTHY, data_problem="older"), Request(), "UnexpectedData"),
+    "a majority is off": (ALONE, Request(), "NotAnswering"),
+    "a majority is off, with a snapshot": (ALONE, Request(snapshot="good"), "NotAnswering"),
+    "only one of two is named": (ALONE, Request(lost=("cp2",)), "NotAnswering"),
+    "a majority is lost": (ALONE, Request(BACKUP, GONE), "restore-etcd cp1"),
+    "a majority is lost, with a snapshot": (ALONE, Request(lost=GONE, snapshot="good"), "restore-etcd"),
+    "a majority is corrupt": (no_quorum(CORRUPT, UP, CORRUPT), Request(), "restore-etcd cp2"),
+    "the survivor is corrupt": (no_quorum(CORRUPT, OFF, OFF), Request(lost=GONE), "NeedsSnapshot"),
+    "the survivor waits for a disk": (no_quorum(NO_DISK, OFF, OFF), Request(lost=GONE), "Repairable"),
+    "a disk would give quorum": (no_quorum(UP, NO_DISK, OFF), Request(lost=("cp3",)), "Repairable"),
+    "a majority has its data": (no_quorum(UP, UP, OFF), Request(lost=GONE), "Repairable"),
+    "the operator overrides that": (no_quorum(UP, UP, UP), Request(from_host="cp2"), "restore-etcd cp2"),
+    "half of four survives": (no_quorum(UP, CORRUPT, CORRUPT, UP), Request(), "ChooseHost"),
+    "the newest of two survivors": (
+        no_quorum({"raft_index": 5}, {"raft_index": 9}, OFF, OFF, OFF),
+        Request(lost=THREE_OF_FIVE),
+        "restore-etcd cp2",
+    ),
+    "one of two survivors is silent": (
+        no_quorum({"raft_index": 5}, UP, OFF, OFF, OFF),
+        Request(lost=THREE_OF_FIVE),
+        "ChooseHost",
+    ),
+    "only the coordinator survives": (no_quorum(OFF, OFF, OFF), Request(lost=NAMES), "NoControlPlane"),
+    "external etcd is down": (no_quorum(STOPPED, external_etcd=True), Request(), "ExternalEtcd"),
+    "external etcd works": (served(STOPPED, external_etcd=True), Request(), "nothing"),
+    "a restore is running": (no_quorum(STOPPED, unfinished=operation("running")), Request(), "resume"),
+    "a restore failed late": (served(UP, unfinished=operation("failed")), Request(), "resume"),
+    "the same command again": (served(UP, unfinished=operation("failed")), Request(snapshot="good"), "restore-etcd"),
+    "a restore was aborted": (no_quorum(STOPPED, unfinished=operation("aborted")), Request(), "Aborted"),
+    "unconfirmed": (served(UP, UP, REVOKED, unconfirmed=True), Request(), "confirm"),
+    "unconfirmed, a host is off": (served(UP, UP, OFF, unconfirmed=True), Request(), "NotAnswering"),
+    "unconfirmed, no quorum": (replace(ALONE, unconfirmed=True), Request(lost=GONE), "confirm"),
+    "diverged": (replace(HEALTHY, diverged=("cp2", "w1")), Request(), "sync cp2"),
+    "one diverged host": (replace(HEALTHY, diverged=("cp2", "w1")), Request(sync="w1"), "sync w1"),
+    "not diverged": (HEALTHY, Request(sync="w1"), "NotDiverged"),
+    "a diverged survivor": (replace(ALONE, diverged=("cp1",)), Request(lost=GONE), "sync cp1"),
+    "a diverged worker": (replace(ALONE, diverged=("w1",)), Request(lost=GONE), "restore-etcd cp1"),
+    "no leader, hosts are off": (REPLICA, Request(), "NotAnswering"),
+    "no leader, hosts are lost": (REPLICA, Request(BACKUP, GONE), "take-over"),
+    "no leader, all hosts answer": (replace(REPLICA, answering=NAMES), Request(), "take-over"),
+    "no leader, unknown snapshot": (REPLICA, Request(lost=GONE, snapshot="bad"), "UnknownSnapshot"),
+    "this coordinator is stopped": (replace(REPLICA, state="single"), Request(BACKUP, NAMES), "CoordinatorStopped"),
+    "another one is stopped": (replace(SURVIVOR, answering=NAMES), Request(BACKUP), "CoordinatorStopped"),
+    "the coordinator moves": (replace(SURVIVOR, answering=NAMES), Request(BACKUP, ("cp1",)), "coordinator"),
+    "the coordinator runs": (replace(SURVIVOR, serving=("cp1",)), Request(BACKUP, ("cp1",)), "NoAccess"),
+    "no backup": (SURVIVOR, Request(lost=("cp1",)), "NeedsBackup"),
+    "the coordinator's host is off": (SURVIVOR, Request(BACKUP), "NotAnswering"),
+    "the coordinator's host is lost": (SURVIVOR, Request(BACKUP, ("cp1",)), "coordinator"),
+    "its own host is off": (replace(SURVIVOR, coordinator="10.0.0.9"), Request(BACKUP, ("cp1",)), "NotAnswering"),
+    "new addresses": (SURVIVOR, Request(BACKUP, ("cp1",), new_addresses=True), "WrongFlags"),
+    "a replica survives": (replace(SURVIVOR, replicated=True), Request(BACKUP, ("cp1",)), "ReplicaSurvives"),
+    "the replica is lost too": (replace(SURVIVOR, replicated=True), Request(BACKUP, ("cp1", "cp3")), "coordinator"),
+    "a new host, the others are off": (NEW, Request(BACKUP, GONE), "NotAnswering"),
+    "a new host, all are lost": (NEW, Request(BACKUP, NAMES), "cluster"),
+    "a new host, etcd survives": (replace(NEW, answering=GONE), Request(BACKUP, ("cp1",)), "coordinator"),
+    "a worker, all are lost": (replace(NEW, is_member=True), Request(BACKUP, NAMES), "NoControlPlane"),
+    "interrupted on a new host": (replace(NEW, state="restoring"), Request(), "cluster"),
+    "interrupted on a survivor": (replace(SURVIVOR, state="restored"), Request(), "start"),
+}
+
+
+def outcome(facts: Facts, request: Request, *done: Any) -> str:
+    step = decide(facts, request, done)
+    return (
+        "nothing"
+        if step is None
+        else step.reason
+        if isinstance(step, Refusal)
+        else f"{step.action} {step.host}".strip()
+    )
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_next_step(case: str) -> None:
+    facts, request, expected = CASES[case]
+    assert outcome(facts, request) == expected
+    assert all(name in "".join(found(facts)) for name in facts.silent)
+
+
+def test_etcd_is_restored_only_once_in_a_run() -> None:
+    assert outcome(ALONE, Request(lost=GONE), "restore-etcd") == "nothing"
+    assert outcome(HEALTHY, Request(snapshot="good", discard=True), "restore-etcd") == "nothing"
+
+
+def test_a_host_keeps_its_newer_settings_in_the_run_that_restores_the_coordinator() -> None:
+    diverged = replace(HEALTHY, diverged=("w1",))
+    assert [outcome(diverged, Request(), done) for done in ("confirm", "sync")] == ["nothing", "sync w1"]
+
+
+def test_the_refusal_names_the_flag_that_goes_on() -> None:
+    refusal = decide(ALONE, Request(lost=("cp2",)))
+    assert isinstance(refusal, Refusal)
+    assert outcome(ALONE, Request(lost=(*refusal.hint.split()[-1].split(","),))) == "restore-etcd cp1"
