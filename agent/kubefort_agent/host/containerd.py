@@ -132,7 +132,7 @@ class Containerd:
             imported = ", ".join(sorted(set(now) - before)) or "no new images"
             raise KubefortError(
                 f"archive {file} does not contain image {name} (found {imported})",
-                "run `kfctl bundle verify`; the bundle's manifest.json names the wrong image",
+                "run `kfctl verify`; the bundle's manifest.json names the wrong image",
             )
         # containerd syncs its database, but not the unpacked layers.
         await run("sync", "-f", locations(self.root).root, timeout=300)

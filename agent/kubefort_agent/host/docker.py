@@ -294,7 +294,7 @@ async def load(archive: Path, ref: str) -> None:
         if _image(client, ref) is None:
             raise KubefortError(
                 f"archive {archive} does not contain image {ref}",
-                "run `kfctl bundle verify`; the bundle's manifest.json names the wrong image",
+                "run `kfctl verify`; the bundle's manifest.json names the wrong image",
             )
 
     await _durably(work)

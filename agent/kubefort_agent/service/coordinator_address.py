@@ -25,7 +25,7 @@ def known(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     try:
         configured = config.load(host.path(paths.AGENT_CONFIG)).coordinator
     except InvalidInput as error:  # the agent still tries the control-plane hosts
-        _log.error("cannot read the coordinator's address; run `kfctl reconnect ADDRESS`", error=error.message)
+        _log.error("cannot read the coordinator's address; run `kfctl address reconnect ADDRESS`", error=error.message)
         configured = ()
     if spec is not None and host.path(paths.COORDINATOR).exists() and spec.node.address not in facts.addresses():
         return (host_port(loopback(spec.node.address), paths.FLEET_PORT), *configured)

@@ -107,13 +107,13 @@ class CoordinatorClient(CoordinatorSource):
             if size < artifact.size:
                 raise Unavailable(
                     f"the download of artifact {artifact.name} stopped after {size} of {artifact.size} bytes",
-                    "wait for the download to resume; if it does not, run `kfctl bundle verify` on the coordinator",
+                    "wait for the download to resume; if it does not, run `kfctl verify` on the coordinator",
                 )
             files.remove(part)
             raise KubefortError(
                 f"artifact {artifact.name} does not match the bundle: "
                 f"found sha256 {found} ({size} bytes), expected {artifact.sha256} ({artifact.size} bytes)",
-                "run `kfctl bundle verify` on the coordinator",
+                "run `kfctl verify` on the coordinator",
             )
         os.replace(part, target)
         files.sync_directory(self._directory)

@@ -39,7 +39,7 @@ def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
         if same[0]:
             raise Refused(
                 f"another host named {facts.hostname} already exists with a different machine-id",
-                f"rename this host, or remove the other one with `kfctl reset {other.name}`",
+                f"rename this host, or remove the other one with `kfctl node remove {other.name} --no-drain`",
             )
         if same[1]:
             raise Refused(
@@ -77,7 +77,7 @@ class Enrolment(EnrolmentServiceServicer):
         check_clock(facts.hostname, request.time, coordinator.clock())
         check_host_name(facts.hostname)
         version = coordinator.records.require_cluster().cluster.kubernetes_version
-        for bundle in coordinator.bundles.all():  # after `kfctl coordinator restore`, there is none yet
+        for bundle in coordinator.bundles.all():  # after a restore of the coordinator, there is none yet
             if bundle.kubernetes_version == version:
                 bundle.require_architecture(facts.hostname, facts.architecture)
         known = self._known(facts)
@@ -94,7 +94,7 @@ class Enrolment(EnrolmentServiceServicer):
         if known is not None and (known.leaving or known.stage == "absent"):
             raise Refused(
                 f"cannot enrol {known.name}: it is being removed from the cluster",
-                f"finish the removal with `kfctl reset {known.name} --force`, then join again",
+                f"finish the removal with `kfctl node remove {known.name} --force --no-drain`, then join again",
             )
         certificate = coordinator.pki.fleet_ca.sign(request.csr, facts.hostname, (identity.AGENTS,))
         with coordinator.publisher.transaction():
@@ -182,9 +182,9 @@ class Enrolment(EnrolmentServiceServicer):
             if not any(each.verified for each in self._coordinator.records.snapshots()):
                 raise Refused(
                     f"cannot recover the cluster: {host.name} lost the only etcd member, and no snapshot exists",
-                    f"run `kfctl reset {host.name} --force`, then create a new cluster with `kfctl init`",
+                    f"run `kfctl node remove {host.name} --force --no-drain`, then `kfctl init` for a new cluster",
                 )
-            message += " after you run `kfctl etcd restore SNAPSHOT`"
+            message += " after you run `kfctl restore --snapshot SNAPSHOT`"
         self._coordinator.events.record(host.name, "HostLost", message, warning=True)
         return True
 
@@ -207,7 +207,7 @@ class Enrolment(EnrolmentServiceServicer):
             if known.role != token.role:
                 raise Refused(
                     f"{known.name} is already enrolled as a {known.role}, but this token is for a {token.role}",
-                    f"run `kfctl node readmit {known.name}`, or run `kfctl reset {known.name}` first",
+                    f"run `kfctl node readmit {known.name}`, or run `kfctl node remove {known.name} --no-drain` first",
                 )
             return msgspec.structs.replace(
                 known,

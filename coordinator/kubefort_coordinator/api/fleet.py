@@ -128,7 +128,7 @@ class Fleet(FleetServiceServicer):
         error = Refused(
             f"the client certificate of {host} is used by a machine with machine-id {machine_id} (expected {known})",
             f"if that machine is {host}, run `echo {known} >/etc/machine-id` on it and reboot\n"
-            f"if it is a clone of {host}, run `kfctl reset --local` on it, then join it under a different name",
+            f"if it is a clone of {host}, run `kfctl reset` on it, then join it under a different name",
         )
         if not session.refused:
             self._coordinator.events.warn_rarely(host, "HostRefused", f"{error.message}: {error.hint}")

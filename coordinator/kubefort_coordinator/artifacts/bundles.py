@@ -72,7 +72,7 @@ class Bundles:
                     raise disk_full_error(
                         self._directory, f"no space left in {self._directory} for the bundle {source}"
                     ) from error
-                hint = f"check the bundle with `kfctl bundle verify {source}`"
+                hint = f"check the bundle with `kfctl verify {source}`"
                 raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
             finally:
                 shutil.rmtree(fresh, ignore_errors=True)
@@ -227,5 +227,5 @@ def _verify(directory: Path, artifact: BundleArtifact, copy: Path | None = None)
         untrusted_files.verify(directory, artifact.file, artifact.sha256, artifact.size, copy)
     except InvalidInput as error:
         raise InvalidInput(
-            f"the bundle is damaged: {error.message}", "copy the bundle again, then check it with `kfctl bundle verify`"
+            f"the bundle is damaged: {error.message}", "copy the bundle again, then check it with `kfctl verify`"
         ) from error

@@ -70,7 +70,7 @@ def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None
         raise Refused(
             f"cannot add the bundle for {version}: it would change {what} on {_some(sorted(changed))}, all at once",
             "to change these files one host at a time, add another version's bundle and run `kfctl upgrade apply` or "
-            "`kfctl upgrade component`; to add images, keep the other files: pass the current bundle to "
+            "`kfctl upgrade apply --component`; to add images, keep the other files: pass the current bundle to "
             "`kfctl bundle create --base`; during an upgrade, run `kfctl upgrade rollback` first"
             if is_stored
             else "add the bundle that the cluster was running; if it is lost, run `kfctl node pause` for these hosts, "

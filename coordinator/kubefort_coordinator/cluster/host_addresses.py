@@ -79,7 +79,7 @@ def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
     if facts is None:
         raise Refused(
             f"cannot change the address of {host.name}: its agent is not connected",
-            f"run `kfctl doctor`; if the coordinator's address has changed, run `kfctl reconnect "
+            f"run `kfctl doctor`; if the coordinator's address has changed, run `kfctl address reconnect "
             f"{coordinator.records.settings().address}` on {host.name}",
         )
     address, second = canonical(address), second_address(cluster, host)
@@ -223,7 +223,7 @@ def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
     if is_lost(coordinator, host) and not any(network_of(each, facts.networks) for each in (vip.address, host.address)):
         raise Refused(
             f"the virtual IP {vip.address} is on no subnet of {host.name} (it has {', '.join(facts.networks)})",
-            "run `kfctl relocate --vip ADDRESS` with an unused address of the new network",
+            "run `kfctl address relocate --vip ADDRESS` with an unused address of the new network",
         )
 
 

@@ -178,6 +178,6 @@ def _of_settings(coordinator: Coordinator) -> Iterator[Problem]:
         why = "while that host is off, no other host is fenced or powered on either"
         command = (
             "set that host's firmware to power on after a power loss\n"
-            "kfctl coordinator store etcd    # with three control-plane hosts, runs a coordinator on each"
+            "kfctl config edit    # store: etcd runs a coordinator on each of three control-plane hosts"
         )
         yield Problem(Reason.COORDINATOR_NOT_POWERED, what, why, command, severity="warning")

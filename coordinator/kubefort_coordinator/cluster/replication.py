@@ -56,7 +56,7 @@ def warnings(cluster: Cluster, planes: Mapping[str, str]) -> Iterator[str]:
     if len(planes) > 1 and (depends := on_one_host(cluster, planes)):
         yield f"{depends}; to survive its loss, set `vip`, or `loadBalancer: external`, with `kfctl apply`"
     if len(planes) >= MIN_CONTROL_PLANES and cluster.may_replicate:
-        yield f"{notice([*planes.values()])}; to keep one coordinator, run `kfctl coordinator store sqlite`"
+        yield f"{notice([*planes.values()])}; to keep one coordinator, set `store: sqlite` with `kfctl config edit`"
 
 
 def join_addresses(coordinator: Coordinator) -> list[str]:

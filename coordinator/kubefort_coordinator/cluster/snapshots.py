@@ -269,7 +269,7 @@ async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
 
 def how_to_recover(record: SnapshotRecord) -> str:
     """Return the hint for a snapshot whose file is missing or damaged."""
-    fetch = f", or run `kfctl etcd snapshot fetch {record.name}`" if record.uploaded else ""
+    fetch = f", or run `kfctl etcd snapshot add --from-s3 {record.name}`" if record.uploaded else ""
     file = SNAPSHOTS / record.artifact.name
     return f"copy {file} from a control-plane host and run `kfctl etcd snapshot add FILE`{fetch}"
 

@@ -53,7 +53,7 @@ def _earlier_snapshot(coordinator: Coordinator, target: Path, why: str) -> tuple
             backup_file.copy_snapshot(file, target)
             taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.created))
             return record, f"{why}; the backup has the snapshot {record.name} from {taken} instead"
-    return None, f"{why}; the backup has no etcd data, and is useful only for `kfctl coordinator restore`"
+    return None, f"{why}; the backup has no etcd data, and can restore only the coordinator"
 
 
 def write(directory: Path, file: Path, secret: str, snapshot: tuple[SnapshotRecord, Path] | None = None) -> None:
@@ -85,7 +85,7 @@ def restore(found: Mapping[str, bytes], directory: Path, address: str) -> str:
     if (directory / RECORD).exists() or (directory / REPLICA).exists():
         hint = f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`"
         if not (directory / RECORD).exists():
-            hint = f"it is newer than a backup: run `kfctl coordinator store sqlite --force` to use it; {hint}"
+            hint = f"it is newer than a backup: run `kfctl restore` to use it; {hint}"
         raise Refused(f"{directory} already contains coordinator state", hint)
     contents = {name: content for name, content in found.items() if name != backup_file.SNAPSHOT_RECORD}
     files.make_directory(directory, 0o700)

@@ -1,6 +1,6 @@
 """Leader election. With SQLite the process always serves; with etcd, only while it holds the lease.
 
-    standalone ── three control-plane hosts ──▶ follower ◀──▶ leader ── one, or `store sqlite` ──▶ standalone
+    standalone ── three control-plane hosts ──▶ follower ◀──▶ leader ── one, or `store: sqlite` ──▶ standalone
 
 A self-upgrade and an etcd restore go to standalone and back by themselves (see operations.ha.store).
 

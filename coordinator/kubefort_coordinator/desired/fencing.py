@@ -117,7 +117,7 @@ class Fencing:
         if not fields:
             return ""
         what = f"{name} has diverged from the restored coordinator state ({', '.join(fields)})"
-        return f"an operator: {what} and gets no updates until you run `kfctl coordinator force-sync {name}`"
+        return f"an operator: {what} and gets no updates until you run `kfctl restore --sync {name}`"
 
     def force_sync(self, name: str) -> None:
         """Make the coordinator's state authoritative for a diverged host. Does nothing for any other host.

@@ -77,7 +77,7 @@ class JoinEtcd(Phase):
         host = coordinator.records.require_host(self.host)
         others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
         if not others and coordinator.records.require_cluster().bootstrapped:
-            return Wait("the lost etcd data to be restored (run `kfctl etcd restore`)")
+            return Wait("the lost etcd data to be restored (run `kfctl restore`)")
         if not others:
             raise KubefortError("no control-plane host runs etcd yet", "re-run `kfctl init` to finish the bootstrap")
         async with coordinator.etcd(*others) as etcd:

@@ -34,7 +34,7 @@ FIXED: Mapping[str, Mapping[str, str]] = {
         "data-dir": _DATA,
         "wal-dir": _DATA,
         "config-file": "etcd would ignore all of its flags",
-        "force-new-cluster": "each member would leave the cluster at every start; use `kfctl etcd restore`",
+        "force-new-cluster": "each member would leave the cluster at every start; use `kfctl restore`",
         **dict.fromkeys(("name", "advertise-client-urls", "initial-advertise-peer-urls"), _MEMBERSHIP),
         **dict.fromkeys(("initial-cluster", "initial-cluster-state", "discovery", "discovery-srv"), _MEMBERSHIP),
     },

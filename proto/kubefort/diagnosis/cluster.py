@@ -68,7 +68,7 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
     if overview.unconfirmed:
         what = "the restored coordinator state has not been confirmed"
         why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
-        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, "kfctl coordinator confirm")
+        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, "kfctl restore")
 
 
 def _etcd_data(overview: Overview) -> Iterator[Problem]:
@@ -77,7 +77,7 @@ def _etcd_data(overview: Overview) -> Iterator[Problem]:
         commands = ["if the right disks still exist, power off the control-plane hosts and reattach them"]
         if newest := newest_snapshot(overview):
             age = duration(max(0.0, overview.time - newest.created))
-            commands.append(f"or: kfctl etcd restore {newest.name} --discard-current-data    # {age} old")
+            commands.append(f"or: kfctl restore --snapshot {newest.name} --discard-current-data    # {age} old")
         commands.append("or, to keep the data that etcd has now: kfctl accept-data --etcd")
         yield Problem(Reason.ETCD_DATA_UNEXPECTED, overview.data_problem, why, "\n".join(commands))
 
@@ -91,7 +91,7 @@ def _even_members(overview: Overview) -> Iterator[Problem]:
 
 
 def _fleet_ca(overview: Overview) -> Iterator[Problem]:
-    cas, command = overview.fleet_cas, "kfctl certs rotate-fleet-ca"
+    cas, command = overview.fleet_cas, "kfctl certs rotate fleet-ca"
     if len(cas) > 1 and not any(each.kind == "rotate-fleet-ca" for each in overview.running):
         what, why = "the rotation of the fleet CA is not finished", "the old CA is still trusted"
         yield Problem(Reason.FLEET_CA_ROTATION_UNFINISHED, what, why, command, severity="warning")
@@ -136,7 +136,7 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
         first = ", ".join(name for name in ended if name not in lost)
         command = f"repair etcd on {first} first (see above); the other members are then rebuilt automatically"
     else:
-        command = "kfctl etcd restore SNAPSHOT --dry-run    # shows what would be lost; see `kfctl etcd snapshot list`"
+        command = "kfctl restore --dry-run    # shows what has survived, and what would be lost"
     what = f"etcd has no quorum: {running} of {len(reports)} members running, {needed} required"
     yield Problem(Reason.ETCD_QUORUM_LOST, what, f"the etcd data on {', '.join(lost)} is lost" if lost else "", command)
 
@@ -145,7 +145,7 @@ def power_on_hint(names: Sequence[str]) -> str:
     """Return the fix for an etcd whose quorum is on hosts that are down. It suggests nothing that loses data."""
     return (
         f"power on {' or '.join(names)}, or repair the network; the cluster then recovers by itself\n"
-        'only if they can never start again, follow "Recover from a lost etcd quorum" in the documentation'
+        'only if they can never start again, follow "Restore a cluster" in the documentation'
     )
 
 
@@ -285,9 +285,9 @@ def _single_coordinator(overview: Overview) -> Iterator[Problem]:
         "if its host is lost, Kubernetes, the virtual IP and the agents keep running, but kfctl, joins, upgrades, "
         f"certificate renewal, etcd snapshots and etcd repairs stop; {loss}"
     )
-    replicate = "kfctl coordinator store etcd    # runs a coordinator on every control-plane host"
+    replicate = "kfctl config edit    # store: etcd runs a coordinator on every control-plane host"
     if overview.address not in [host.address for host in overview.control_planes]:
-        replicate = "move the coordinator to a control-plane host, with `kfctl backup` and `kfctl coordinator restore`"
+        replicate = "move the coordinator to a control-plane host, with `kfctl backup` and `kfctl restore`"
     elif overview.cluster.may_replicate:
         replicate = f"the others start by themselves, after waiting for {overview.store_wait or 'the next check'}"
     yield Problem(

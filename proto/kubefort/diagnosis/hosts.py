@@ -204,7 +204,7 @@ def _certificate(reason: Reason, each: CertificateState, name: str, now: float) 
         why = "the component has not loaded the newer certificate from disk"
         return what, why, f"kfctl certs renew --host {name}"
     what = f"two CAs are trusted for {each.bundled_with}"
-    return what, "the CA rotation is not finished", "kfctl certs rotate-ca"
+    return what, "the CA rotation is not finished", "kfctl certs rotate ca"
 
 
 def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Words | None:
@@ -231,7 +231,9 @@ def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Word
     )
     ago = "; ".join((ago, *(power.evidence(host.power, now) if host.power else ())))
     may_be_lost = overview.moved and not host.last_seen
-    reconnect = f"on {name}: kfctl reconnect {overview.address}    # the coordinator has a new address\n" * may_be_lost
+    reconnect = (
+        f"on {name}: kfctl address reconnect {overview.address}    # the coordinator has a new address\n" * may_be_lost
+    )
     if not host.unreachable:
         return "the agent is not connected", ago, reconnect + _CHECK_AGENT.format(name)
     why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
@@ -247,11 +249,11 @@ def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> 
     likely = [
         each for each in own if (":" in each) == (":" in host.address) and (not subnet or network_of(each, [subnet]))
     ]
-    command = f"kfctl node set-address {host.name} {likely[0] if len(likely) == 1 else 'ADDRESS'}"
+    command = f"kfctl address set {host.name} {likely[0] if len(likely) == 1 else 'ADDRESS'}"
     return (
         f"the host no longer has its address {host.address}",
         f"the host has {', '.join(own) or 'no other address'}; assign the old one again, or switch to a new one",
-        command if subnet else f"{command}    # if all hosts were moved to another network: kfctl relocate",
+        command if subnet else f"{command}    # if all hosts were moved to another network: kfctl address relocate",
     )
 
 
@@ -278,7 +280,7 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
         case Reason.HOST_DIVERGED:
             what, kept = "the host has diverged from the restored coordinator state", ", ".join(host.diverged)
             why = f"the host changed after the backup was made, and keeps its own {kept}"
-            return what, why, f"kfctl coordinator force-sync {name}"
+            return what, why, f"kfctl restore --sync {name}"
         case Reason.CONVERGING:
             why = pending or f"the agent has not reported generation {host.generation} yet"
             return "the host is applying a change", why, "kfctl plan"

@@ -23,5 +23,5 @@ def of_containerd(overview: Overview) -> Iterator[Problem]:
     for version, count in sorted(overview.summary.containerd_versions.items()):
         if what := outdated.warning("containerd", version):
             detail = f"it runs on {count} host(s); {outdated.BACKPORTS}"
-            command = "kfctl nodes    # shows the hosts\nkfctl upgrade component containerd VERSION"
+            command = "kfctl nodes    # shows the hosts\nkfctl upgrade apply --component containerd VERSION"
             yield Problem(Reason.CONTAINERD_OUTDATED, what, detail, command, (), "warning", version)

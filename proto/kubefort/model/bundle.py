@@ -23,7 +23,7 @@ MANIFEST = "manifest.json"
 SIGNATURE = MANIFEST + signatures.SUFFIX
 MAX_MANIFEST_BYTES = 1 << 20
 MAX_ARTIFACTS = 1000
-SIGN_HINT = "get the signed bundle, or sign it with `kfctl bundle sign DIR --key FILE`; then add it"
+SIGN_HINT = "get the signed bundle, or sign it with `kfctl sign DIR --key FILE`; then add it"
 
 Architecture = Literal["amd64", "arm64"]
 ARCHITECTURES: dict[str, Architecture] = {"x86_64": "amd64", "aarch64": "arm64"}

@@ -153,7 +153,7 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         ALL,
         r"bind: cannot assign requested address",
         "the host no longer has its IP address: the network interface or its configuration changed",
-        "on {host}: ip address    # restore the address that kfctl nodes shows, or run kfctl node set-address",
+        "on {host}: ip address    # restore the address that kfctl nodes shows, or run kfctl address set",
         "Linux: EADDRNOTAVAIL",
     ),
     CrashSignature(

@@ -216,7 +216,7 @@ class Overview(Document, frozen=True):
         fleet_cas: The fleet CA, followed by its successor during a rotation.
         health: The result of a health check, if the caller requested one.
         redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
-        unconfirmed: The state is from a backup, and waits for `kfctl coordinator confirm`.
+        unconfirmed: The state is from a backup, and waits for an operator to confirm it with `kfctl restore`.
         data_problem: How the data in etcd differs from what the coordinator last saw there, or "".
         moved: The coordinator's host had another address before, which some agents may still use.
     """

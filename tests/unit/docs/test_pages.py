@@ -135,7 +135,7 @@ async def test_yaml_examples_are_valid_cluster_files(page: Path) -> None:
         ("```shell\nsource <(kfctl %s bash)  # isn't kfctl fine\n```", "completion", "complete"),
         ("```text\nTo proceed, run: kfctl upgrade %s v1.36.7\n```", "apply", "start"),
         ("Run `kfctl init\n%s`.", "--config", "--file"),
-        ("Run `kfctl node set-address %s`.", "", "cp1"),
+        ("Run `kfctl address set %s`.", "", "cp1"),
         ("```yaml\n%s: etcd\n```", "store", "storage"),
         ("```yaml\nvip: {address: %s}\n```", "10.0.0.100", "10.0.0.300"),
         ("```yaml\ncomponents: {kube-apiserver: {extraArgs: {%s: '3'}}}\n```", "audit-log-maxage", "audit-log-age"),
@@ -155,24 +155,46 @@ def test_kfctl_accepts_the_commands_that_messages_suggest() -> None:
             yield "".join(str(each.value) if isinstance(each, ast.Constant) else "VALUE" for each in node.values)
         elif isinstance(node, ast.Constant):
             yield str(node.value)
-        elif not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):  # a docstring
+        else:
             for child in ast.iter_child_nodes(node):
                 yield from texts(child)
 
-    problems = []
+    problems = list[str]()
     for path in (each for top in ("agent", "coordinator", "proto") for each in (REPOSITORY / top).rglob("*.py")):
         for text in texts(ast.parse(path.read_text())) if "kfctl " in path.read_text() else ():
-            for words in commands("\n".join(re.findall(r"(?:^|`)(kfctl (?!knows)[^`\n]+)", text, re.MULTILINE))):
-                try:
-                    parse(words, may_be_a_name=True)
-                except click.UsageError as error:
-                    if "'VALUE'" not in error.format_message():  # known only at run time
-                        problems.append(f"{path.name}: kfctl {shlex.join(words)}: {error.format_message()}")
+            problems += (f"{path.name}: {each}" for each in suggestion_problems(text))
+    for path in (
+        each for top in ("man", "monitoring", "scripts") for each in (REPOSITORY / "packaging" / top).iterdir()
+    ):
+        problems += (f"{path.name}: {each}" for each in suggestion_problems(path.read_text()))
     assert problems == []
 
 
+def suggestion_problems(text: str) -> Iterator[str]:
+    """Check the commands in a message, a help text or a manual page. Other sentences can also start with "kfctl"."""
+    quoted = [" ".join(each.split()) for each in re.findall(r"`(kfctl [^`]+)(?:`|\Z)", text)]
+    bare = re.findall(
+        r"(?:^|: |\brun |^\.B )(kfctl (?!knows|as |with |-)[^`\n;()]+?)(?: +#.*|[;(].*)?$", text, re.MULTILINE
+    )
+    for words in commands(
+        "\n".join((*quoted, *(each for each in bare if not re.search(r"""[.,:]( |$)|\w['"]""", each))))
+    ):
+        try:
+            parse(words, may_be_a_name=True)
+        except click.UsageError as error:
+            if not re.search("'(VALUE|COMMAND)'", error.format_message()):  # known only at run time
+                yield f"kfctl {shlex.join(words)}: {error.format_message()}"
+
+
+@pytest.mark.parametrize(
+    "template", ["see `kfctl %s`", "kfctl %s    # why", "or: kfctl %s", "fix it, or run kfctl %s", ".B kfctl %s"]
+)
+def test_a_wrong_suggestion_is_found(template: str) -> None:
+    assert [len([*suggestion_problems(template % each)]) for each in ("etcd defrag", "etcd shrink")] == [0, 1]
+
+
 def test_flags_without_a_command_exist() -> None:
-    named = {flag for page in PAGES for code in inline_code(page) for flag in re.findall(r"^--[a-z-]+", code)}
+    named = {flag for page in PAGES for code in inline_code(page) for flag in re.findall(r"^--[a-z0-9-]+", code)}
     of_other_tools = {"--kubelet-insecure-tls", "--fail-open"}
     assert named - set(all_flags(click.Context(cli))) <= of_other_tools
 

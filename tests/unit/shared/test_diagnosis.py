@@ -224,8 +224,8 @@ def test_crashed_component_finding_has_cause_and_fix() -> None:
         (("", LOST, ""), "", ""),
         (("-", LOST, "-"), "", ""),
         (("disk full", LOST, ""), "1 of 3 members running, 2 required", "repair etcd on cp1 first"),
-        ((LOST, LOST, ""), "1 of 3 members running, 2 required", "kfctl etcd restore"),
-        ((LOST,), "0 of 1 members running, 1 required", "kfctl etcd restore"),
+        ((LOST, LOST, ""), "1 of 3 members running, 2 required", "kfctl restore"),
+        ((LOST,), "0 of 1 members running, 1 required", "kfctl restore"),
     ],
 )
 def test_lost_quorum_suggests_repair_or_restore(logs: tuple[str, ...], what: str, command: str) -> None:
@@ -267,7 +267,7 @@ def test_lost_address_and_rejected_clone_have_fixes() -> None:
     refused, lost = findings(overview(seen, vip=False))
     assert (refused.detail, refused.command) == ("another machine", "put it back\nor reset it")
     assert "address 10.0.0.1" in lost.message
-    assert "kfctl node set-address cp1 10.0.0.7" in lost.command
+    assert "kfctl address set cp1 10.0.0.7" in lost.command
 
 
 def test_missing_verified_snapshot_is_a_warning() -> None:
@@ -296,7 +296,7 @@ def test_old_snapshot_is_a_warning_only_if_snapshots_are_scheduled() -> None:
 def test_diverged_host_suggests_force_sync() -> None:
     (found,) = findings(overview(msgspec.structs.replace(host("cp1"), diverged=("etcd", "peers")), vip=False))
     assert "diverged" in found.message
-    assert found.command == "kfctl coordinator force-sync cp1"
+    assert found.command == "kfctl restore --sync cp1"
     assert "etcd, peers" in found.detail
 
 
@@ -329,9 +329,9 @@ def test_the_dashboard_marks_the_certificates_that_are_findings(days: int, warni
 @pytest.mark.parametrize(
     ("addresses", "network", "command"),
     [
-        (("10.0.0.7", "10.0.0.100", "172.17.0.1"), "10.0.0.0/24", "kfctl node set-address w1 10.0.0.7"),
-        (("10.0.0.7", "10.0.0.8"), "10.0.0.0/24", "kfctl node set-address w1 ADDRESS"),
-        (("10.1.0.7", "10.244.0.1"), "10.1.0.0/24", "kfctl node set-address w1 10.1.0.7"),
+        (("10.0.0.7", "10.0.0.100", "172.17.0.1"), "10.0.0.0/24", "kfctl address set w1 10.0.0.7"),
+        (("10.0.0.7", "10.0.0.8"), "10.0.0.0/24", "kfctl address set w1 ADDRESS"),
+        (("10.1.0.7", "10.244.0.1"), "10.1.0.0/24", "kfctl address set w1 10.1.0.7"),
     ],
 )
 def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str, command: str) -> None:
@@ -341,11 +341,11 @@ def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str
     lost = msgspec.structs.replace(lost, status=msgspec.structs.replace(lost.status, facts=facts))
     (found,) = (each for each in findings(overview(host("cp1", True), lost)) if each.reason == Reason.ADDRESS_LOST)
     assert found.command.split("    #")[0] == command
-    assert ("kfctl relocate" in found.command) == (network == "10.1.0.0/24")
+    assert ("kfctl address relocate" in found.command) == (network == "10.1.0.0/24")
 
 
 @pytest.mark.parametrize("moved", [True, False])
 def test_host_that_has_not_found_a_moved_coordinator_is_told_to_reconnect(moved: bool) -> None:
     away = msgspec.structs.replace(host("w1", role="worker"), connected=False, last_seen=0.0, status=None)
     seen = msgspec.structs.replace(overview(host("cp1", True), away), address="10.0.0.7", moved=moved)
-    assert any("kfctl reconnect 10.0.0.7" in each.command for each in findings(seen)) == moved
+    assert any("kfctl address reconnect 10.0.0.7" in each.command for each in findings(seen)) == moved

@@ -55,7 +55,7 @@ def require_installable(coordinator: Coordinator, cluster: Cluster, addon: Addon
         raise Refused(
             f"cannot download the chart {chart.name} {chart.version}: trustedKeys is set, and no signed bundle has it",
             f"run `kfctl bundle create --config cluster.yaml --base DIR` with a copy of {_stored(cluster)}, then "
-            "`kfctl bundle sign` and `kfctl bundle add`; or download the chart yourself, and set its path",
+            "`kfctl sign` and `kfctl bundle add`; or download the chart yourself, and set its path",
         )
 
 

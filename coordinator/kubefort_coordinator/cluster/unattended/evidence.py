@@ -100,7 +100,7 @@ def excuse(coordinator: Coordinator, host: HostRecord) -> Refusal | None:
     """Return why a missing host is left alone whatever the evidence says, or None."""
     if coordinator.records.is_unconfirmed():
         message = "the coordinator was restored from a backup, and no operator has confirmed that"
-        return Refusal("Unconfirmed", message, "run `kfctl coordinator confirm`")
+        return Refusal("Unconfirmed", message, "run `kfctl restore`")
     if coordinator.records.settings().address in (host.address, *host.previous_addresses):
         return Refusal("OwnHost", "it runs this coordinator", f"on {host.name}, run `systemctl status kubefort-agent`")
     # Work on the hardware often takes longer than the pause.

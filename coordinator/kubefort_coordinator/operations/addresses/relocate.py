@@ -77,7 +77,7 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
 def _missing(arguments: RelocateArguments, coordinator: Coordinator) -> str:
     hosts = _included(arguments, coordinator)
     absent = [host.name for host in hosts if host_addresses.reported(coordinator, host.name) is None]
-    how = f"run `kfctl reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
+    how = f"run `kfctl address reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
     return f"{format_names(absent)} to connect: {how}" if absent else ""
 
 
@@ -149,7 +149,7 @@ class SwitchAddresses(Phase):
         if why := _without_quorum(self.arguments, coordinator):
             raise KubefortError(
                 f"the hosts use their new addresses, but {why}",
-                "re-run the command without --skip when they are back; if they are lost, run `kfctl etcd restore`",
+                "re-run the command without --skip when they are back; if they are lost, run `kfctl restore`",
             )
         return DONE
 

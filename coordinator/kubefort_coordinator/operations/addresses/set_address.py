@@ -113,7 +113,9 @@ def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[
             which = (
                 "each machine outside the cluster that has kfctl" if host.role == CONTROL_PLANE else "each other host"
             )
-            found.append(f"the coordinator runs on {host.name}: run `kfctl reconnect {host.address}` on {which}")
+            found.append(
+                f"the coordinator runs on {host.name}: run `kfctl address reconnect {host.address}` on {which}"
+            )
     if cluster.external_cas:
         found.append("each host is out of service until your CA has signed its new certificates; run `kfctl certs csr`")
     return tuple(found)

@@ -119,7 +119,8 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
             command = f"run `kfctl token create --role {entry.role}` to get the join command"
             yield f"hosts: {entry.name} has not joined the cluster yet: {command}"
         elif host.role != entry.role:
-            yield f"hosts: {entry.name} is a {host.role}: to change its role, run `kfctl reset {entry.name}` and rejoin"
+            command = f"run `kfctl node remove {entry.name}` and rejoin"
+            yield f"hosts: {entry.name} is a {host.role}: to change its role, {command}"
 
 
 def _pool_errors(cluster: Cluster, file: ClusterFile, named: Named) -> Iterator[str]:

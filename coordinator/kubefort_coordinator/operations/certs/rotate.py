@@ -126,7 +126,8 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
     joining = [host.name for host in needed if reaches(host, "prepared") and not host.joined]
     if joining:
         raise Refused(
-            f"{', '.join(joining)} has not finished joining", "wait for the join, or remove the host with `kfctl reset`"
+            f"{', '.join(joining)} has not finished joining",
+            "wait for the join, or remove the host with `kfctl node remove`",
         )
     _check_step(arguments, record.rotation)
     if arguments.skipped and "kubernetes" in arguments.keys:

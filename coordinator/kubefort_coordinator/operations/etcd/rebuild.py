@@ -103,7 +103,7 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
     if not others:
         raise Refused(
             f"cannot rebuild the only etcd member, on {host.name}: there is no other member to copy the data from",
-            f"check /var/lib/etcd on {host.name}; if the data is lost, run `kfctl etcd restore SNAPSHOT`",
+            f"check /var/lib/etcd on {host.name}; if the data is lost, run `kfctl restore --snapshot SNAPSHOT`",
         )
     if own is not None and etcd_repair.may_be_alive(coordinator, host.name) and not arguments.force:
         raise Refused(

@@ -52,7 +52,7 @@ def require_current_keys(coordinator: Coordinator) -> None:
         if host.key_hashes and coordinator.fencing.diverged_fields(host.name):
             raise Refused(
                 f"{host.name} has diverged from the restored coordinator state, and may have newer keys",
-                f"run `kfctl coordinator force-sync {host.name}` first",
+                f"run `kfctl restore --sync {host.name}` first",
             )
 
 

@@ -216,8 +216,9 @@ class KeepRunningNode(Preflight):
         if other is not None and other.stage != "enrolled":
             raise Refused(
                 f"{name} uses the same pod addresses as {other.name}",
-                f"if {other.name} is gone, run `kfctl reset {other.name} --force` and resume this operation; otherwise "
-                f"run `kfctl reset {name} --force`, then `kfctl reset --local` on {name}, and join it again",
+                f"if {other.name} is gone, run `kfctl node remove {other.name} --force --no-drain` "
+                "and resume this operation; otherwise "
+                f"run `kfctl node remove {name} --force --no-drain`, then `kfctl reset` on {name}, and join it again",
             )
         with coordinator.publisher.transaction():
             if other is not None:  # it has not used the addresses yet

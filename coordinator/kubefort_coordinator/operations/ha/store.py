@@ -38,7 +38,7 @@ def require_three_control_planes(control_planes: int) -> None:
     if control_planes < MIN_CONTROL_PLANES:
         raise Refused(
             f"the etcd store needs at least 3 control-plane hosts to tolerate a failure (found {control_planes})",
-            "join more control-plane hosts, then run `kfctl coordinator store etcd`",
+            "join more control-plane hosts, then set `store: etcd` again",
         )
 
 
@@ -50,7 +50,7 @@ def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
         if own not in [host.address for host in planes]:
             raise Refused(
                 f"the coordinator at {own} does not run on a control-plane host",
-                "move it to one with `kfctl backup` and `kfctl coordinator restore`",
+                "to move it, run `kfctl backup`, stop it, and run `kfctl restore BACKUP` on a control-plane host",
             )
 
 

@@ -82,7 +82,7 @@ def check(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     if used:
         raise Refused(
             f"a cluster already exists on {', '.join(used)}",
-            "run `kfctl operation resume` to continue, or `kfctl reset` on each host to delete it",
+            "run `kfctl operation resume` to continue, or `kfctl node remove --no-drain` for each host to delete it",
         )
     check_settings(arguments, coordinator, new=True)
 

@@ -42,7 +42,7 @@ ROLLOUTS = (
     *("renew", "rotate", "rotate-fleet-ca", "store", "reboot", "addons", "repair-addons", "set-address"),
 )
 """The kinds of operation in the rows "upgrade" and "rolling" of the concurrency table."""
-FORCE = "join another control-plane host first, or run `kfctl reset {} --force` to accept the risk"
+FORCE = "join another control-plane host first, or run `kfctl node remove {} --force --no-drain` to accept the risk"
 LAST_SPEC_S = 1.0
 """Seconds for which a forced reset waits for the host to confirm that it will clean up."""
 
@@ -160,7 +160,7 @@ class ResetHost(Phase):
             return self._revoke(coordinator)
         wait = not_converged(coordinator, self.host)
         if wait:
-            wait += "; if the host is lost or does not respond, run `kfctl reset --force`"
+            wait += "; if the host is lost or does not respond, run `kfctl node remove --force --no-drain`"
         return Wait(wait) if wait else DONE
 
     def _revoke(self, coordinator: Coordinator) -> Outcome:
@@ -172,7 +172,7 @@ class ResetHost(Phase):
         coordinator.timers.reset("forced-reset", self.host)
         coordinator.publisher.update_host(self.host, key_hashes=())
         if status is None or not stored:
-            warning = "did not confirm the reset; run `kfctl reset --local` on it before you reuse it"
+            warning = "did not confirm the reset; run `kfctl reset` on it before you reuse it"
         elif not status.converged:
             warning = "finishes its cleanup in the background"
         else:
@@ -296,7 +296,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
         raise Refused(
             f"cannot reset {host.name}: the other hosts use its address {host.address} as the API endpoint",
             "set `vip` or another `endpoint` with `kfctl apply`, or reset the other hosts first; if the host is lost, "
-            f'run `kfctl reset {host.name} --force`, and then apply `endpoint: ""`',
+            f'run `kfctl node remove {host.name} --force --no-drain`, and then apply `endpoint: ""`',
         )
 
 
@@ -316,7 +316,7 @@ def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
         raise Refused(
             f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",
             f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`; "
-            f"to delete them instead, run `kfctl reset {host.name} --force`",
+            f"to delete them instead, run `kfctl node remove {host.name} --force --no-drain`",
         )
 
 
@@ -335,12 +335,12 @@ def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator)
 
 
 def _check_last(host: HostRecord, coordinator: Coordinator, *, force: bool) -> None:
-    """Refuse to remove the last control-plane host or worker. Only `kfctl reset` tears down a cluster."""
+    """Refuse to remove the last control-plane host or worker. Only a removal without a drain tears down a cluster."""
     others = [each for each in coordinator.hosts.members() if each.name != host.name]
     if host.joined and not any(each.role == CONTROL_PLANE for each in others):
         raise Refused(
             f"cannot remove {host.name}: it is the last control-plane host",
-            f"join another one first; to delete the cluster, run `kfctl reset` for each host, {host.name} last",
+            f"join another one first; to delete the cluster, remove each host with --no-drain, {host.name} last",
         )
     shared = coordinator.records.require_cluster().cluster.control_plane_workloads if host.joined else False
     is_last = host.role != CONTROL_PLANE and not any(each.role == host.role or each.untainted for each in others)

@@ -164,7 +164,7 @@ class Convert(ChangeHosts):
         return next(filter(None, [await host_health.started(coordinator, name, each) for each in self.components]), "")
 
     def hint(self, coordinator: Coordinator) -> str:
-        return "to undo the conversion on the other hosts, run `kfctl convert` with the previous run mode"
+        return "to undo the conversion on the other hosts, apply the previous run mode with `kfctl apply`"
 
 
 @dataclass(frozen=True)

@@ -156,7 +156,7 @@ def check_bundle(
     before, after = _etcd(arguments, coordinator, old)
     version_overrides.require_etcd_flags(cluster, after)
     if blocker := version_overrides.etcd_blocker(before, after):
-        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", "see `kfctl upgrade component -h`")
+        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", "see `kfctl upgrade apply -h`")
     artifacts = coordinator.bundles.artifacts(arguments.version)
     found = {artifact.name for artifact in artifacts}
     missing = [name for name in NEEDED if name not in found]

@@ -238,7 +238,7 @@ class UpgradeComponent(ChangeHosts):
         record = coordinator.records.require_cluster()
         bundle = record.overrides.get(self.component, record.cluster.kubernetes_version)
         old = bundle if is_override(self.component, self.version) else "VERSION"
-        return f"to return every host to the previous version, run `kfctl upgrade component {self.component} {old}`"
+        return f"to roll every host back, run `kfctl upgrade apply --component {self.component} {old}`"
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         coordinator.hosts.require_unpaused(host.name)

@@ -85,7 +85,7 @@ class UpgradeNodes(ChangeHosts):
 
     async def _check_late(self, coordinator: Coordinator, hosts: list[HostRecord]) -> Wait | Pause | None:
         """Do what these workers missed at the start of the upgrade, before any host of the batch is drained."""
-        names, resume = [host.name for host in hosts], "then run `kfctl upgrade resume`"
+        names, resume = [host.name for host in hosts], "then run `kfctl operation resume`"
         if absent := [name for name in names if coordinator.sessions.disconnected_for(name) > RETURN_TIMEOUT_S]:
             hint = f"run `systemctl status kubefort-agent` on the host, {resume}\n{unchecked.SKIP_HINT}"
             return Pause(f"cannot upgrade {format_names(absent)}: the agent is not connected", hint)

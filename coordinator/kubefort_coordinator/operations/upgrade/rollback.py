@@ -110,7 +110,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     if ahead:
         raise Refused(
             f"{', '.join(ahead)} cannot stay at {upgrade.new}: a kubelet must not be newer than the API server",
-            "bring the host back online, or remove it with `kfctl reset HOST --force`",
+            "bring the host back online, or remove it with `kfctl node remove HOST --force --no-drain`",
         )
     _require_runnable(coordinator, upgrade.old)
     old, new = (etcd_version(coordinator.bundles, each, record.overrides) for each in (upgrade.old, upgrade.new))
@@ -119,7 +119,7 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         for host in coordinator.hosts.control_planes()
     }
     if minor_of(old) != minor_of(new) and versions == {upgrade.new} and not record.cluster.external_etcd:
-        restore = f"`kfctl etcd restore {upgrade.snapshot} --discard-current-data`"
+        restore = f"`kfctl restore --snapshot {upgrade.snapshot} --discard-current-data`"
         raise Refused(
             f"cannot roll back: all etcd members were upgraded to {new}, and etcd {old} cannot read their data",
             f"run {restore} to restore the data from before the upgrade; this does not change the version",

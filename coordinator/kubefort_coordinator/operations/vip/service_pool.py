@@ -38,7 +38,7 @@ class UpdateServices(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
-            return Done("the Services are updated when you run `kfctl coordinator confirm`")
+            return Done("the Services are updated when you confirm the state with `kfctl restore`")
         pool, progress = coordinator.records.require_cluster().cluster.service_load_balancer, coordinator.services
         done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
         return (

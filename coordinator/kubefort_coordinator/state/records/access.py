@@ -159,7 +159,7 @@ class Records:
         return record
 
     def is_unconfirmed(self) -> bool:
-        """Return whether the state is from a backup, and still waits for `kfctl coordinator confirm`."""
+        """Return whether the state is from a backup, and still waits for an operator to confirm it."""
         return (record := self.cluster()) is not None and record.unconfirmed
 
     def require_confirmed(self) -> None:
@@ -167,7 +167,7 @@ class Records:
         if self.is_unconfirmed():
             raise Refused(
                 "the restored coordinator state has not been confirmed, and may lack keys that the hosts use",
-                "run `kfctl coordinator confirm` first",
+                "confirm it first, with `kfctl restore`",
             )
 
     def put_cluster(self, record: ClusterRecord) -> None:

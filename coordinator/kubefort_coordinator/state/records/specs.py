@@ -53,7 +53,7 @@ class Specs:
     def _decode(self, name: str, body: bytes) -> tuple[str, NodeSpec]:
         stored = decode(body, StoredSpec, f"record {SPEC}/{name}")
         if stored.shared not in self._shared:
-            hint = "restore the coordinator from a backup with `kfctl coordinator restore`"
+            hint = "restore the coordinator from a backup; see `kfctl restore --help`"
             raise KubefortError(f"cannot read the spec of {name}: record {SHARED}/{stored.shared} is missing", hint)
         return stored.shared, _with_shared(stored.own, self._shared[stored.shared])
 

@@ -28,7 +28,7 @@ async def test_clone_is_refused_and_the_original_stays_connected(world: World) -
     why, (first, second) = overview.refusal, overview.refused_hint.splitlines()
     assert all(fact in why for fact in ("of w-1", "machine-id another", "machine-w-1"))
     assert "`echo machine-w-1 >/etc/machine-id`" in first
-    assert "`kfctl reset --local`" in second
+    assert "`kfctl reset`" in second
     assert copy.specs == []
     assert len(events(world, "HostRefused")) == 1
 

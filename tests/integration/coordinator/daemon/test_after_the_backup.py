@@ -67,7 +67,7 @@ async def test_keys_of_two_rotations_are_learned_and_can_be_rotated_again(backed
     await rotate(backed_up, ALL, last)
     before, held = secrets(backed_up), await specs(backed_up)
     await lose_and_restore(backed_up)
-    with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator confirm"):
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl restore"):
         await rotate(backed_up, ("encryption",))
     assert (await confirm(backed_up)).error == ""
     assert secrets(backed_up) == before
@@ -117,7 +117,7 @@ async def test_force_sync_learns_the_key_of_a_host_that_connects_after_the_confi
     for host in world.hosts:
         host.start()
     await world.until(lambda: all(world.coordinator.fencing.diverged_fields(name) for name in NAMES))
-    with pytest.raises(grpc.aio.AioRpcError, match="force-sync cp-1"):
+    with pytest.raises(grpc.aio.AioRpcError, match="--sync cp-1"):
         await rotate(backed_up, ("encryption",))
     await run(backed_up, "force-sync", ForceSyncArguments("cp-1"))
     assert secrets(backed_up) == before

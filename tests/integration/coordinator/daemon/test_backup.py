@@ -54,8 +54,8 @@ async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: R
 
     await world.until(lambda: world.coordinator.fencing.diverged_fields("w-1") == ["ignored_checks"])
     assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
-    assert any("kfctl coordinator force-sync w-1" in event.message for event in await events(running))
-    with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator confirm"):
+    assert any("kfctl restore --sync w-1" in event.message for event in await events(running))
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl restore"):
         await running.start("force-sync", ForceSyncArguments("w-1"))
     await confirm(running)
     (warning,) = (await running.start("force-sync", ForceSyncArguments("w-1"), dry_run=True)).warnings

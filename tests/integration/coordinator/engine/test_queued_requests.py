@@ -240,7 +240,7 @@ async def test_a_later_operation_that_cannot_run_is_refused_before_anything_chan
     await cluster.add_bundle("v1.37.0", etcd="3.8.0")
     with pytest.raises(grpc.aio.AioRpcError, match=r"v1\.37\.0.*3\.8"):
         await cluster.start_plan("multi-minor-upgrade", UpgradeArguments("v1.37.0"))
-    with pytest.raises(grpc.aio.AioRpcError, match="kfctl coordinator store etcd"):
+    with pytest.raises(grpc.aio.AioRpcError, match="at least 3 control-plane hosts"):
         await cluster.start_plan("apply", ApplyArguments("f", cluster_file(components=COMPONENTS, store="etcd")))
     with pytest.raises(grpc.aio.AioRpcError, match=r"bad\.yaml:1:\d+: "):
         await cluster.start_plan("apply", ApplyArguments("bad.yaml", cluster_file(unknown=1)))

@@ -203,9 +203,7 @@ def test_diverged_host_gets_no_spec_until_state_matches_or_sync_is_forced(
     theirs = held(restored, generation=generation, cluster=newer, term=0)
     restored.fencing.handshake("cp1", 0, generation, theirs)
     assert not restored.fencing.may_send_spec("cp1")
-    assert all(
-        fact in restored.records.events()[-1][1].message for fact in ("(cluster)", "kfctl coordinator force-sync cp1")
-    )
+    assert all(fact in restored.records.events()[-1][1].message for fact in ("(cluster)", "kfctl restore --sync cp1"))
     restored.publisher.update_cluster(cluster=newer)
     assert restored.fencing.may_send_spec("cp1"), "the coordinator state matches the host again"
 

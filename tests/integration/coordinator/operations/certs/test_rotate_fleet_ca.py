@@ -138,7 +138,7 @@ async def test_kfctl_rotates_and_the_old_key_is_rejected(fleet: Fleet) -> None:
         assert not list((world.directory / "state/pki").glob("*.v2.*"))
         events = opened_before.events("", follow=True)
         await anext(events)
-        assert json.loads((await kfctl("rotate-fleet-ca", "--yes")).splitlines()[-1])["status"] == "succeeded"
+        assert json.loads((await kfctl("rotate", "fleet-ca", "--yes")).splitlines()[-1])["status"] == "succeeded"
         with pytest.raises(Refused):
             await within(LONG, _drain(events))
         with pytest.raises((Refused, Unavailable)):

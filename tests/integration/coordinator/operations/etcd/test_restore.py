@@ -13,7 +13,7 @@ import pytest
 from kubefort.errors import Refused, Unavailable
 from kubefort.model import reasons
 from kubefort.model.cluster import HostEntry
-from kubefort.model.etcd_operation import RebuildEtcdArguments, RestoreArguments, SnapshotArguments
+from kubefort.model.etcd_operation import STOP_PHASE, RebuildEtcdArguments, RestoreArguments, SnapshotArguments
 from kubefort.model.operation import OperationState, PhaseState
 from kubefort.model.spec import EtcdMembership, EtcdRestore, NodeSpec
 from kubefort.model.status import NodeStatus, Pending
@@ -275,7 +275,7 @@ async def test_the_data_of_a_host_can_be_restored_after_an_abort(running: Runnin
 
     host.fault = slow
     begun = await running.start("etcd-restore", RestoreArguments(snapshot="good"))
-    await running.world.until(lambda: waits_in(running, begun.id, etcd_repair.STOP_PHASE))
+    await running.world.until(lambda: waits_in(running, begun.id, STOP_PHASE))
     running.world.server.runner.abort(begun.id)
     full = Pending("snapshot good", reasons.RECONCILE_FAILED, "the disk is full")
     host.fault = lambda spec, status: status if spec.etcd else replace(status, converged=False, pending=(full,))
@@ -293,7 +293,7 @@ async def test_a_member_that_an_aborted_restore_stopped_is_not_rebuilt(
     coordinator.publisher.update_host("cp-3", etcd=None)
     etcd_repair.member_to_rebuild(coordinator)  # starts the timer
     assert etcd_repair.member_to_rebuild(coordinator) == RebuildEtcdArguments("cp-3")
-    phases = (PhaseState(etcd_repair.STOP_PHASE, "Stop", "done", 1.0, 2.0),)
+    phases = (PhaseState(STOP_PHASE, "Stop", "done", 1.0, 2.0),)
     aborted = OperationState("etcd-restore-9", "etcd-restore", "Restore", "aborted", phases)
     coordinator.records.put_operation(OperationRecord(aborted, {}, ("cp-1", "cp-2", "cp-3")))
     assert etcd_repair.member_to_rebuild(coordinator) is None
@@ -330,7 +330,7 @@ async def test_a_restore_accounts_for_what_happened_after_the_snapshot(running: 
     coordinator.publisher.update_cluster(
         cluster=cluster, key_versions={"encryption": 2}, revision=saved.revision + 10**9
     )
-    for unconfirmed, message in ((True, "kfctl coordinator confirm"), (False, "key3")):
+    for unconfirmed, message in ((True, "kfctl restore"), (False, "key3")):
         coordinator.publisher.update_cluster(unconfirmed=unconfirmed)
         with pytest.raises(grpc.aio.AioRpcError, match=message):
             await perform(running)

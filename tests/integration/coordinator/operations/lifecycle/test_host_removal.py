@@ -35,7 +35,7 @@ async def test_reset_removes_a_host_and_revokes_its_certificate(running: Running
     running.fakes.etcd.sick.clear()
     refused = await running.end((await running.start("reset", ResetArguments("cp-3"))).id)
     assert "2 members, with no fault tolerance" in refused.error
-    assert "kfctl reset cp-3 --force" in refused.hint
+    assert "kfctl node remove cp-3 --force --no-drain" in refused.hint
     state = await running.start("reset", ResetArguments("cp-3", force=True))
     assert (state.id, refused.id) == ("reset-3", "reset-2")
     assert (await running.end(state.id)).status == "succeeded"
@@ -139,7 +139,7 @@ async def test_host_that_was_reset_while_offline_gets_a_newer_generation(running
 async def test_join_is_refused_if_the_only_etcd_data_is_lost(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))
     token = await running.world.token("control-plane", host="cp-1")
-    with pytest.raises(grpc.aio.AioRpcError, match="kfctl reset cp-1 --force"):
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl node remove cp-1 --force --no-drain"):
         await running.world.hosts[0].enrol(token, bare=True)
     record = running.world.coordinator.records.token(token[:6])
     assert record is not None
@@ -152,7 +152,7 @@ async def test_reset_that_removes_fault_tolerance_is_refused_up_front(running: R
     status = coordinator.sessions.session("cp-3").status
     assert status is not None
     coordinator.sessions.status("cp-3", msgspec.structs.replace(status, conditions=(Condition("etcd", True),)))
-    with pytest.raises(grpc.aio.AioRpcError, match="kfctl reset cp-3 --force"):
+    with pytest.raises(grpc.aio.AioRpcError, match="kfctl node remove cp-3 --force --no-drain"):
         await running.start("reset", ResetArguments("cp-3"), dry_run=True)
     assert [each.state.kind for each in coordinator.records.operations()] == ["bootstrap"]
     assert host.specs[-1].stage == "node"
@@ -165,7 +165,7 @@ async def test_reset_waits_for_an_offline_host_unless_forced(running: Running) -
     task.cancel()
     runner = running.world.server.runner
     id = (await running.start("reset", ResetArguments("w-1"))).id
-    await running.world.until(lambda: "kfctl reset --force" in runner.state(id).phases[1].waiting_for)
+    await running.world.until(lambda: "kfctl node remove --force --no-drain" in runner.state(id).phases[1].waiting_for)
     forced = await running.end((await running.start("reset", ResetArguments("w-1", force=True))).id)
     assert forced.status == "succeeded"
     assert runner.state(id).status == "aborted"

@@ -186,7 +186,7 @@ def test_previous_file_reverts_an_interrupted_change() -> None:
         ),
         ({"keyAlgorithm": "RSA-2048"}, "keyAlgorithm from ECDSA-P256 to RSA-2048"),
         ({"hosts": [entry("cp1"), entry("w9")]}, "`kfctl token create --role worker`"),
-        ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "`kfctl reset w1`"),
+        ({"hosts": [entry("cp1"), {"name": "w1", "role": "control-plane"}]}, "`kfctl node remove w1`"),
     ],
 )
 def test_changing_an_immutable_setting_is_refused(settings: dict[str, Any], words: str) -> None:

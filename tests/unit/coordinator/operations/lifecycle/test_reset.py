@@ -72,7 +72,7 @@ async def test_the_endpoint_can_leave_a_lost_host_in_the_way_that_the_refusal_na
         coordinator.sessions.forget("cp1")
         with pytest.raises(Refused) as refusal:
             check(ResetArguments("cp1", successor="cp4"), coordinator)
-        assert "`kfctl reset cp1 --force`" in refusal.value.hint  # `kfctl node replace` has no --force
+        assert "`kfctl node remove cp1 --force --no-drain`" in refusal.value.hint
 
         check(ResetArguments("cp1", force=True), coordinator)
         await DeleteHost("cp1").run(coordinator)

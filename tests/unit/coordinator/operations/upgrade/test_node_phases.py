@@ -139,7 +139,7 @@ async def test_rollback_is_refused_once_all_etcd_members_run_the_next_minor(flee
     coordinator.publisher.update_host("cp3", node_upgrade=NodeUpgradeState(NEW, "node"))
     with pytest.raises(Refused, match=r"3\.6\.13.*3\.5\.9") as refused:
         rollback.check(wanted, coordinator)
-    assert "kfctl etcd restore before.db" in refused.value.hint
+    assert "kfctl restore --snapshot before.db" in refused.value.hint
 
 
 async def test_rollback_takes_the_canaries_first_and_the_other_workers_in_reverse(fleet: Fleet) -> None:
