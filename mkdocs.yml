@@ -33,9 +33,7 @@ nav:
   - Home: index.md
   - Disaster recovery:
       - recovery/index.md
-      - etcd quorum lost: recovery/etcd-quorum-lost.md
-      - Coordinator host lost: recovery/coordinator-lost.md
-      - All hosts lost: recovery/all-hosts-lost.md
+      - Restore a cluster: recovery/restore.md
       - One host or etcd member lost: recovery/host-lost.md
       - etcd has unexpected data: recovery/unexpected-data.md
       - etcd is full: recovery/etcd-full.md
