@@ -106,7 +106,7 @@ class Bench:
 
     def add_haproxy(self) -> None:
         hosts = self.operator.control_planes
-        self.operator.kfctl("load-balancer", "set", "haproxy", "--run-mode=systemd")
+        self.operator.change({"loadBalancer": "haproxy", "components": {"haproxy": {"runMode": "systemd"}}})
         servers = "\n".join(f"    server {host.name} {host.address}:{API_PORT} check verify none" for host in hosts)
         for host in hosts:
             host.write("/root/peer-haproxy.cfg", HAPROXY.format(port=PEER_BALANCER_PORT, servers=servers))

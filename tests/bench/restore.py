@@ -32,7 +32,7 @@ def main() -> int:
         operator.kubectl("create", "secret", "generic", "saved", "--from-literal=word=kept")
         backup, new = back_up(operator.first, Path(directory)), lab.create("new1", operator.suite)
         lab.remove(operator.first)
-        restore = prepare_new_host(operator, new, backup)
+        restore = prepare_new_host(operator, new, backup, operator.first)
         new.run("sync")
         with mock.patch.object(new, "run_coded", wraps=new.run_coded) as calls:  # every command goes through it
             begin = time.monotonic()

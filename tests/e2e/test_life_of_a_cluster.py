@@ -124,7 +124,7 @@ def test_the_address_of_a_host_changes(operator: Operator) -> None:
         host.run("sysctl", "net.ipv4.conf.eth0.promote_secondaries=1")
         host.run("ip", "address", "add", f"{new}/24", "dev", "eth0")
         host.run(*f"ip route change {address(operator, 0)}/24 dev eth0 proto kernel scope link src {new}".split())
-        operator.kfctl("node", "set-address", host.name, new)
+        operator.kfctl("address", "set", host.name, new)
         host.run("ip", "address", "del", f"{host.address}/24", "dev", "eth0")
         host.address = new
     all_is_there(operator)
@@ -138,9 +138,12 @@ def test_all_hosts_move_to_another_subnet_while_they_are_off(operator: Operator,
     operator.vip = address(operator, 250)
     services.configure(operator, 1)
     flags = (f"--vip={operator.vip}", f"--service-addresses={operator.service_addresses}", "--yes")
-    with operator.steps.step("relocate"), BackgroundCommand(operator.first, "kfctl", "relocate", *flags) as relocate:
+    with (
+        operator.steps.step("relocate"),
+        BackgroundCommand(operator.first, "kfctl", "address", "relocate", *flags) as relocate,
+    ):
         for host in operator.hosts[1:]:
-            host.run("kfctl", "reconnect", operator.first.address, timeout=300)
+            host.run("kfctl", "address", "reconnect", operator.first.address, timeout=300)
         print(relocate.succeed())
     operator.get("configmap", "last-write")
     all_is_there(operator)
@@ -151,8 +154,8 @@ def test_all_hosts_are_lost_and_one_command_restores_the_cluster(operator: Opera
     operator.kubectl("create", "configmap", "too-late")
     new = lab.create("new1", operator.suite)
     lab.remove(*operator.hosts)
+    restore = restores.prepare_new_host(operator, new, backup, *operator.control_planes)
     operator.control_planes[:] = [new]
-    restore = restores.prepare_new_host(operator, new, backup)
     with operator.steps.step("restore"):
         print(new.run(*restore, "--yes", timeout=600))
     all_is_there(operator)

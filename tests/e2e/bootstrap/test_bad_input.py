@@ -48,7 +48,7 @@ def with_option(argv: list[str], option: str, value: str) -> list[str]:
 
 
 def reset_two(operator: Operator, two: Host) -> None:
-    operator.first.run("kfctl", "reset", two.name, "--yes", timeout=300)
+    operator.first.run("kfctl", "node", "remove", two.name, "--no-drain", "--yes", timeout=300)
 
 
 # -- kfctl init
@@ -57,7 +57,7 @@ def reset_two(operator: Operator, two: Host) -> None:
 def test_init_rejects_corrupt_bundle(one: Host, operator: Operator) -> None:
     one.run("cp", "-r", "--reflink=auto", BUNDLE, "/root/corrupt")
     one.run("dd", "if=/dev/urandom", "of=/root/corrupt/images/etcd.tar", "bs=1k", "count=1", "seek=9", "conv=notrunc")
-    fails(one, "kfctl", "bundle", "verify", "/root/corrupt", says=("etcd.tar", "damaged|checksum"))
+    fails(one, "kfctl", "verify", "/root/corrupt", says=("etcd.tar", "damaged|checksum"))
     fails(one, "kfctl", "init", "--bundle=/root/corrupt", says=("etcd.tar", "damaged", "copy the bundle again"))
     one.run("rm", "-r", "/root/corrupt")
 
@@ -189,7 +189,7 @@ def test_join_names_the_clock_if_it_is_years_off(two: Host, operator: Operator, 
 def test_join_rejects_duplicate_host_name(two: Host, operator: Operator) -> None:
     two.run("hostname", "one")
     try:
-        fails(two, *operator.token(), says=("another host named one", "kfctl reset one"))
+        fails(two, *operator.token(), says=("another host named one", "kfctl node remove one"))
     finally:
         two.run("hostname", "two")
 
@@ -200,7 +200,7 @@ def test_join_accepts_host_name_with_dots(two: Host, operator: Operator) -> None
     try:
         two.run(*operator.token(), timeout=300)
         assert checks.condition(operator.get("node", name), "Ready")
-        operator.first.run("kfctl", "reset", name, "--yes", timeout=300)
+        operator.first.run("kfctl", "node", "remove", name, "--no-drain", "--yes", timeout=300)
     finally:
         two.run("hostname", two.name)
 

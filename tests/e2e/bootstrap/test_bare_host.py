@@ -72,7 +72,7 @@ def test_rollback_restores_containerd(operator: Operator) -> None:
 
 def test_reset_leaves_nothing(operator: Operator, bare: leftovers.Snapshot) -> None:
     host = operator.first
-    operator.kfctl("reset", host.name, "--yes", "--force")
+    operator.kfctl("node", "remove", host.name, "--no-drain", "--yes", "--force")
     leftovers.delete_retained_etcd_data(host)
     assert leftovers.differences(bare, leftovers.snapshot(host)) == []
     assert host.run("sh", "-c", "ls -d /var/lib/containerd /run/containerd 2>/dev/null; pgrep -l containerd; :") == ""

@@ -173,6 +173,6 @@ def test_kubectl_follows_a_new_certificate(operator: Operator) -> None:
 
 
 def test_reset_removes_the_entries(operator: Operator) -> None:
-    operator.kfctl("reset", "--local", "--yes")
+    operator.kfctl("reset", "--yes")
     assert not operator.first.exists("/home/alice/.kube/config")
     assert not operator.first.exists("/root/.kube/config")

@@ -120,7 +120,7 @@ def test_ports_are_open_after_a_reboot_without_the_agent(operator: Operator) -> 
 
 def test_reset_leaves_the_configuration_as_it_was(operator: Operator, before: list[str]) -> None:
     for host in reversed(operator.hosts):
-        operator.kfctl("reset", host.name, "--yes")
+        operator.kfctl("node", "remove", host.name, "--no-drain", "--yes")
     assert [sh(host, FILES) for host in operator.hosts] == before
     assert "kubefort" not in sh(operator.first, "firewall-cmd --get-policies")
     assert not is_open(operator.first.address, 7444)

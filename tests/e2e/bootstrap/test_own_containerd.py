@@ -80,6 +80,6 @@ def test_own_settings_outlast_join_upgrade_and_reset(lab: Lab) -> None:
     assert PASSWORD not in operator.first.run("kfctl", "events", "-o", "json")
     assert PASSWORD not in worker.run("journalctl", "--unit=kubefort-agent")
 
-    operator.kfctl("reset", worker.name, "--yes")
+    operator.kfctl("node", "remove", worker.name, "--no-drain", "--yes")
     assert (worker.read(CONFIG), worker.run("stat", "--format=%a", CONFIG).strip()) == (OWN, "640")
     assert worker.run("ctr", "--address", SOCKET, "--namespace=k8s.io", "containers", "ls", "--quiet").split() == []

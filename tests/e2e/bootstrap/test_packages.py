@@ -125,7 +125,7 @@ def test_purge_keeps_the_keys_of_a_running_cluster(operator: Operator) -> None:
 
 def test_reset_and_purge_leave_only_etcd_data_and_its_keys(operator: Operator, before: set[str]) -> None:
     host = operator.first
-    host.run("kfctl", "reset", host.name, "--yes", timeout=300)
+    host.run("kfctl", "node", "remove", host.name, "--no-drain", "--yes", timeout=300)
     host.run("dpkg", "--purge", "kubefort", timeout=120)
     leftovers.delete_retained_etcd_data(host)
     assert host.exists("/var/lib/kubefort/coordinator/retired-1/snapshots/kept.tar")

@@ -108,6 +108,6 @@ def test_upgrade_saves_snapshot_of_external_etcd(operator: Operator) -> None:
 
 
 def test_control_plane_host_can_be_reset(operator: Operator) -> None:
-    operator.kfctl("reset", operator.control_planes.pop().name, "--yes")
+    operator.kfctl("node", "remove", operator.control_planes.pop().name, "--no-drain", "--yes")
     checks.nodes_ready(operator)
     checks.nothing_to_change(operator)

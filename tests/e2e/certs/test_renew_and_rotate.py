@@ -73,7 +73,7 @@ def test_renewed_certificates_are_served(operator: Operator) -> None:
 @pytest.mark.parametrize("step", ["accept", "use", "drop"])
 def test_ca_rotation_causes_no_downtime(operator: Operator, step: str) -> None:
     before = certificates(operator)
-    under_load(operator, f"ca-{step}", "kfctl", "certs", "rotate-ca", f"--until={step}")
+    under_load(operator, f"ca-{step}", "kfctl", "certs", "rotate", "ca", f"--until={step}")
     after = certificates(operator)
     for host in operator.hosts:
         assert ((host.name, "ca (2)") in after) == (step != "drop")
@@ -98,7 +98,7 @@ def test_old_ca_is_no_longer_trusted(operator: Operator) -> None:
 
 def test_encryption_key_rotation_causes_no_downtime(operator: Operator) -> None:
     operator.kubectl("create", "secret", "generic", "kept", "--from-literal=word=mellon")
-    under_load(operator, "encryption", "kfctl", "certs", "rotate-encryption-key")
+    under_load(operator, "encryption", "kfctl", "certs", "rotate", "encryption-key")
     kept = operator.get("secret", "kept")["data"]["word"]
     assert base64.b64decode(kept) == b"mellon"
     stored = checks.etcdctl(operator, "get", "/registry/secrets/default/kept", "--print-value-only")
@@ -128,13 +128,13 @@ def test_old_tokens_are_valid_until_key_is_dropped_even_after_power_cut(operator
     secret = {"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token", "metadata": metadata}
     operator.kubectl("create", "-f", "-", stdin=json.dumps(secret).encode())
     old = operator.kubectl("create", "token", "default").strip()
-    under_load(operator, "sa-use", "kfctl", "certs", "rotate-sa-key", "--until=use")
+    under_load(operator, "sa-use", "kfctl", "certs", "rotate", "sa-key", "--until=use")
     new = operator.kubectl("create", "token", "default").strip()
     operator.lab.cut_power()
     operator.lab.restore_power(wait=True)
     checks.cluster_works(operator)
     assert [accepted(operator, token) for token in (old, new)] == [{True}, {True}]
-    under_load(operator, "sa-drop", "kfctl", "certs", "rotate-sa-key", "--grace-period=10s")
+    under_load(operator, "sa-drop", "kfctl", "certs", "rotate", "sa-key", "--grace-period=10s")
     lasting = base64.b64decode(operator.get("secret", "lasting")["data"]["token"]).decode()
     assert [accepted(operator, token) for token in (old, new, lasting)] == [{False}, {True}, {True}]
     checks.cluster_works(operator)

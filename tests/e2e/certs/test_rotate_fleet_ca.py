@@ -22,12 +22,12 @@ def test_fleet_ca_is_rotated_and_a_host_that_missed_it_is_readmitted(lab: Lab) -
     first, worker = operator.hosts
     original = worker.read(CA)
 
-    print(first.run("kfctl", "certs", "rotate-fleet-ca", "--yes", timeout=120))
+    print(first.run("kfctl", "certs", "rotate", "fleet-ca", "--yes", timeout=120))
     assert first.read(CA) == worker.read(CA) != original
     assert worker.read(CA).count("BEGIN CERTIFICATE") == 1
 
     worker.run("systemctl", "stop", "kubefort-agent")
-    code, output = first.run_coded("kfctl", "certs", "rotate-fleet-ca", "--yes", "--timeout=22s", check=False)
+    code, output = first.run_coded("kfctl", "certs", "rotate", "fleet-ca", "--yes", "--timeout=22s", check=False)
     print(output)
     assert code != 0
     assert worker.name in output

@@ -159,7 +159,7 @@ def test_cluster_is_healthy_after_all_drift(operator: Operator, host: Host) -> N
 
 
 def test_reset_leaves_nothing_and_init_works_again(operator: Operator, host: Host, before: leftovers.Snapshot) -> None:
-    host.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300)
+    host.run("kfctl", "node", "remove", host.name, "--no-drain", "--yes", "--force", timeout=300)
     leftovers.delete_retained_etcd_data(host)
     host.run("sed", "-i", "/^.dev.sdx/d", "/etc/fstab")  # added by a drift case; the reset uncommented it
     found = leftovers.differences(before, leftovers.snapshot(host))

@@ -11,6 +11,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.drift import Case, assert_corrected
 from tests.support.cluster.operator import Operator
+from tests.support.cluster.run_modes import setting
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -84,7 +85,7 @@ def operator(lab: Lab) -> Iterator[Operator]:
     operator.build_from_file()
     checks.nodes_ready(operator, 180)
     for component, mode in (("kube-scheduler", "docker"), ("kube-controller-manager", "systemd")):
-        operator.first.run("kfctl", "convert", f"--component={component}", f"--to={mode}", timeout=600)
+        operator.change(setting([component], mode))
     checks.nothing_to_change(operator)
     yield operator
     print(f"\n{operator.steps.table()}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import re
 from typing import Any
 
 import pytest
@@ -61,12 +60,9 @@ def test_snapshot_is_verified_and_stored_on_every_control_plane_host(operator: O
 
 
 def test_restore_refuses_healthy_etcd(operator: Operator) -> None:
-    code, output = operator.first.run_coded("kfctl", "etcd", "restore", SNAPSHOT, "--yes", check=False, timeout=300)
+    assert "Nothing is lost" in operator.kfctl("restore", "--yes")
+    code, output = operator.first.run_coded("kfctl", "restore", f"--snapshot={SNAPSHOT}", "--yes", check=False)
     assert (code, "still has quorum" in output) == (1, True), output
-    output = operator.first.run("kfctl", "etcd", "snapshot", "delete", SNAPSHOT, "--yes", check=False)
-    abort = re.search("`(kfctl operation abort etcd-restore-.*)`", output)
-    assert abort, "the refused restore can be resumed, so it keeps its snapshot"
-    operator.first.run("sh", "-c", abort[1])
     checks.cluster_works(operator)
 
 
@@ -74,15 +70,15 @@ def test_import_after_a_key_rotation_is_described_by_its_file(operator: Operator
     saved, copy = listed(operator)[SNAPSHOT], f"/root/{SNAPSHOT}.tar"
     operator.first.run("cp", SNAPSHOT_FILE, copy)
     operator.first.run("kfctl", "etcd", "snapshot", "delete", SNAPSHOT, "--yes", timeout=300)
-    operator.first.run("kfctl", "certs", "rotate-encryption-key", timeout=900)
+    operator.first.run("kfctl", "certs", "rotate", "encryption-key", timeout=900)
     operator.first.run("kfctl", "etcd", "snapshot", "add", copy, timeout=300)
     added = listed(operator)[SNAPSHOT]
     assert (added["kubernetesVersion"], added["verified"] > 0) == (CURRENT, True)
     assert abs(added["created"] - saved["created"]) < 60
 
 
-@pytest.mark.parametrize("source", [SNAPSHOT, "--from-host=cp1"])
-def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source: str) -> None:
+@pytest.mark.parametrize("source", [(f"--snapshot={SNAPSHOT}",), ()], ids=["snapshot", "survivor"])
+def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source: tuple[str, ...]) -> None:
     create_config_map(operator, f"late-{len(config_maps(operator))}")
     before, last = config_maps(operator), revision(operator)
     pods = checks.echo_pods(operator)
@@ -94,9 +90,11 @@ def test_restore_on_the_only_remaining_host(operator: Operator, lab: Lab, source
         lambda: Reason.ETCD_QUORUM_LOST.value in operator.first.run(*doctor, check=False, timeout=120),
         180,
     )
-    with operator.steps.step(f"kfctl etcd restore {source}"):
-        operator.first.run("kfctl", "etcd", "restore", source, "--yes", timeout=900)
-    assert config_maps(operator) == ({"saved"} if source == SNAPSHOT else before)
+    code, output = operator.first.run_coded("kfctl", "restore", *source, "--yes", check=False, timeout=120)
+    assert (code, "--lost cp2,cp3" in output) == (1, True), output
+    with operator.steps.step(" ".join(("kfctl restore", *source))):
+        operator.kfctl("restore", *source, "--lost=cp2,cp3", "--yes", timeout=900)
+    assert config_maps(operator) == ({"saved"} if source else before)
     assert revision(operator) > last
     assert base64.b64decode(operator.get("secret", "kept")["data"]["word"]) == b"mellon"
     stored = checks.etcdctl(operator, "get", "/registry/secrets/default/kept", "--print-value-only")

@@ -58,8 +58,8 @@ def assert_healthy(operator: Operator, *, has_newer: bool) -> None:
 
 
 def test_a_restore_brings_back_the_newer_data(operator: Operator) -> None:
-    assert "kfctl etcd restore good --discard-current-data" in come_back_older(operator)
-    operator.kfctl("etcd", "restore", "good", "--discard-current-data", "--yes")
+    assert "kfctl restore --snapshot good --discard-current-data" in come_back_older(operator)
+    operator.kfctl("restore", "--snapshot=good", "--discard-current-data", "--yes")
     assert_healthy(operator, has_newer=True)
 
 

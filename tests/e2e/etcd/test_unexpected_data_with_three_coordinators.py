@@ -46,16 +46,18 @@ def test_doctor_leads_back_to_the_newer_data(lab: Lab) -> None:
         print(json.dumps(found, indent=1))
         return command in json.dumps(found)
 
-    operator.retry("doctor offers to take over", lambda: offers("kfctl coordinator store sqlite --force"), 120)
+    operator.retry("doctor offers to take over", lambda: offers("`kfctl restore`"), 120)
     assert operator.leaders() == []
     assert host.run_coded("kfctl", "status", check=False)[0] != 0
-    operator.kfctl("coordinator", "store", "sqlite", "--force", "--yes")
-    operator.retry("the state is confirmed", lambda: operator.kfctl("coordinator", "confirm", "--yes"), 120)
-    operator.retry("doctor offers the snapshot", lambda: offers("kfctl etcd restore good --discard-current-data"), 120)
+    print(host.run_coded("kfctl", "restore", "--yes", check=False, timeout=400))  # then it may refuse the older data
+    assert operator.leaders() == [host]
+    operator.retry(
+        "doctor offers the snapshot", lambda: offers("kfctl restore --snapshot good --discard-current-data"), 120
+    )
     assert host.run_coded("kfctl", "etcd", "snapshot", "save", check=False)[0] != 0
-    operator.kfctl("etcd", "restore", "good", "--discard-current-data", "--yes")
-    operator.kfctl("etcd", "snapshot", "save")  # until one succeeds, status reports the one that was refused
-    operator.kfctl("coordinator", "store", "auto", "--yes")
+    operator.kfctl("restore", "--snapshot=good", "--discard-current-data", "--yes")
+    # Until one succeeds, status reports the one that was refused. The coordinators may be electing a leader.
+    operator.retry("a snapshot", lambda: operator.kfctl("etcd", "snapshot", "save"), 120)
     operator.wait_for_coordinators()
     checks.nodes_ready(operator)
     assert operator.kubectl("get", "configmap", "newer", "--ignore-not-found")

@@ -24,7 +24,7 @@ from tests.support.cluster.crash_injection import (
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.retry import run_until_success
-from tests.support.cluster.run_modes import COMPONENTS, active_modes
+from tests.support.cluster.run_modes import COMPONENTS, active_modes, setting
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
@@ -41,7 +41,7 @@ def operator(lab: Lab) -> Operator:
 
 
 def convert(operator: Operator, mode: str) -> None:
-    run_until_success(operator.first, ("kfctl", "convert", "--component=all", f"--to={mode}"))
+    run_until_success(operator.first, operator.change_command(setting(COMPONENTS, mode)))
 
 
 def convert_with_coordinator_crashes(operator: Operator, mode: str) -> None:

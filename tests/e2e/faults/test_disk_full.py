@@ -48,7 +48,7 @@ def test_disk_fills_up_during_bundle_add(operator: Operator) -> None:
     assert f"df -h {BUNDLES}" in output, output
     assert first.run("ls", "-A", BUNDLES).split() == [VERSION]
     first.run(*add, timeout=120)
-    first.run("kfctl", "bundle", "verify", f"{BUNDLES}/{NEXT}", timeout=120)
+    first.run("kfctl", "verify", f"{BUNDLES}/{NEXT}", timeout=120)
     operator.retry("the node is Ready", lambda: checks.condition(operator.get("node", first.name), "Ready"), 120)
 
 

@@ -10,7 +10,7 @@ from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.restores import back_up, connected, restore_coordinator
+from tests.support.cluster.restores import back_up, connected, prepare_restore
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
 
@@ -31,14 +31,16 @@ def test_coordinator_is_restored_on_another_control_plane_host(operator: Operato
     lost, successor = operator.control_planes[:2]
     backup = back_up(lost, tmp_path)
     operator.kubectl("create", "secret", "generic", "kept", "--from-literal=key=value")
-    lost.run("kfctl", "certs", "rotate-encryption-key", timeout=1200)
+    lost.run("kfctl", "certs", "rotate", "encryption-key", timeout=1200)
     config = successor.run("cat", ENCRYPTION_CONFIG)
     lab.cut_power(lost)
-    restore_coordinator(operator, successor, backup)
+    restore = prepare_restore(operator, successor, backup, lost)
+    code, output = successor.run_coded(*restore[:-1], "--yes", check=False, timeout=120)
+    assert (code, f"--lost {lost.name}" in output) == (1, True), output
+    print(successor.run(*restore, "--yes", timeout=600))
     others = {host.name for host in operator.hosts if host is not lost}
     operator.retry("every agent finds the coordinator", lambda: connected(successor) == others, 300)
-    successor.run("kfctl", "coordinator", "confirm", "--yes", timeout=300)
-    successor.run("kfctl", "reset", lost.name, "--force", "--yes", timeout=300)
+    successor.run("kfctl", "node", "remove", lost.name, "--no-drain", "--force", "--yes", timeout=300)
     operator.control_planes.remove(lost)
     assert successor.run("cat", ENCRYPTION_CONFIG) == config, "the backup lacks the key that the hosts use"
     assert "key2-" in successor.run("cat", "/var/lib/kubefort/coordinator/secrets/version-2/encryption-config")

@@ -13,6 +13,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks, overload
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import BUNDLE, Operator
+from tests.support.cluster.run_modes import setting
 
 pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
 
@@ -60,7 +61,8 @@ def under_load(operator: Operator, ports: tuple[int, ...], what: str, *command: 
 def test_load_balancer_change_causes_no_downtime(
     operator: Operator, kind: str, mode: str, ports: tuple[int, ...]
 ) -> None:
-    change = ("kfctl", "load-balancer", "set", kind, f"--run-mode={mode}")
+    balancer = {"local": ["haproxy"], "none": []}.get(kind, [kind])
+    change = operator.change_command({"loadBalancer": kind, **setting(balancer, mode)})
     under_load(operator, ports, f"load balancer {kind} as {mode}", *change)
     server = {
         "none": f"https://{operator.vip}:{API}",
@@ -72,7 +74,7 @@ def test_load_balancer_change_causes_no_downtime(
     checks.nodes_ready(operator, 60)
     checks.nothing_to_change(operator)
     if kind == "haproxy" and mode == "systemd":
-        convert = ("kfctl", "convert", "--component=kube-apiserver", "--to=systemd", "--host=cp2")
+        convert = operator.change_command(setting(["kube-apiserver"], "systemd", "cp2"))
         under_load(operator, ports, "an API server stops behind haproxy", *convert)
         clients = overload.Clients(operator, operator.vip, BALANCED)
         (outcome,) = overload.stall([clients], operator.control_planes, "etcd", 8, after=10)

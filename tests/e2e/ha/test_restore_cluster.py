@@ -53,13 +53,15 @@ def test_an_interrupted_restore_under_a_new_name_and_address_resumes(
 ) -> None:
     lost, (worker,) = operator.first, operator.workers
     pod, new = checks.echo_pods(operator)[worker.name], lab.create("new1", operator.suite)
-    restore = prepare_new_host(operator, new, back_up(lost, tmp_path))
+    restore = prepare_new_host(operator, new, back_up(lost, tmp_path), lost)
     operator.kubectl("create", "secret", "generic", "too-late", "--from-literal=word=lost")
     code, output = new.run_coded(*restore, "--yes", check=False, timeout=120)
     assert (code, "[OldControlPlane]" in output, "[VirtualIP-" in output) == (1, True, True), output
 
     lab.remove(lost)
     operator.control_planes[:] = [new]
+    code, output = new.run_coded(*restore[:-1], "--yes", check=False, timeout=120)
+    assert (code, f"--lost {lost.name}" in output) == (1, True), output
     code, output = new.run_coded(*restore, stdin=b"n\n", check=False, timeout=120)
     assert (code, "will be lost" in output, output.count("[y/N]")) == (1, True, 1), output
     assert not new.exists("/var/lib/kubefort/coordinator/kubefort.db")
@@ -69,11 +71,11 @@ def test_an_interrupted_restore_under_a_new_name_and_address_resumes(
     new.run("systemctl", "kill", "--signal=KILL", "kubefort-coordinator", "kubefort-agent")
     output = new.run(*restore, timeout=600)
     print(output)
-    assert f"kfctl reconnect {new.address}" in output
-    worker.run("kfctl", "reconnect", new.address, timeout=120)
+    assert f"kfctl address reconnect {new.address}" in output
+    worker.run("kfctl", "address", "reconnect", new.address, timeout=120)
     is_restored(operator)
     assert checks.echo_pods(operator)[worker.name] == pod, "the workload must keep running"
-    assert "already restored" in new.run(*restore)
+    assert "nothing was changed" in new.run(*restore)
 
 
 def test_with_the_name_and_address_of_the_lost_host_the_worker_returns_by_itself(
@@ -88,23 +90,23 @@ def test_with_the_name_and_address_of_the_lost_host_the_worker_returns_by_itself
     lab.set_address(new, address)
     lab.restore_power(new, wait=True)
     operator.control_planes[:] = [new]
-    print(new.run(*prepare_new_host(operator, new, backup), "--yes", timeout=600))
+    print(new.run(*prepare_new_host(operator, new, backup, lost), "--yes", timeout=600))
     is_restored(operator)
     assert checks.echo_pods(operator)[worker.name] == pod, "the workload must keep running"
 
 
 def test_on_another_network_the_restore_needs_new_addresses(operator: Operator, lab: Lab, tmp_path: Path) -> None:
     backup, new = back_up(operator.first, tmp_path), lab.create("far1", operator.suite)
-    (worker,) = operator.workers
-    lab.remove(operator.first)
+    lost, (worker,) = operator.first, operator.workers
+    lab.remove(lost)
     lab.cut_power(new, worker)
     lab.move(new, worker)
     lab.restore_power(new, worker, wait=True)
     operator.control_planes[:] = [new]
     operator.vip, operator.service_addresses = in_subnet_of(new, 250), in_subnet_of(new, 240)
-    restore = [*prepare_new_host(operator, new, backup), "--yes"]
+    restore = [*prepare_new_host(operator, new, backup, lost), "--yes"]
     code, output = new.run_coded(*restore, check=False, timeout=120)
     assert (code, "pass --vip and --service-addresses" in output) == (1, True), output
     print(new.run(*restore, f"--vip={operator.vip}", f"--service-addresses={operator.service_addresses}", timeout=600))
-    worker.run("kfctl", "reconnect", new.address, timeout=120)
+    worker.run("kfctl", "address", "reconnect", new.address, timeout=120)
     is_restored(operator)

@@ -23,8 +23,9 @@ def test_applications_survive_the_host_that_the_cluster_was_restored_on(lab: Lab
     lab.remove(*operator.hosts)
 
     first, *others = lab.create_all(dict.fromkeys(("new1", "new2", "new3"), operator.suite))
+    restore = prepare_new_host(operator, first, backup, *operator.control_planes)
     operator.control_planes[:] = [first]
-    print(first.run(*prepare_new_host(operator, first, backup), "--yes", timeout=600))
+    print(first.run(*restore, "--yes", timeout=600))
     for host in others:
         operator.install_on(host)
         operator.join(host)

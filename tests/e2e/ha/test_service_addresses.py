@@ -238,7 +238,7 @@ def test_an_address_fails_over_without_the_coordinator_and_the_api(operator: Ope
 def test_a_reset_hands_over_and_leaves_nothing(operator: Operator, before_join: dict[str, leftovers.Snapshot]) -> None:
     address = services.address_of(operator)
     host = operator.lab.host(services.holder(operator, address))
-    operator.kfctl("reset", host.name, "--yes", timeout=300)
+    operator.kfctl("node", "remove", host.name, "--no-drain", "--yes", timeout=300)
     assert services.holder(operator, address) != host.name
     left = leftovers.differences(before_join[host.name], snapshot(host))
     assert not left, "\n".join(left)

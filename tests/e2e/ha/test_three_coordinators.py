@@ -83,7 +83,7 @@ def test_fleet_ca_rotation_survives_a_failover_at_each_step(operator: Operator) 
         wait_for_agents(operator, host)
     before = shell.read(ca)
     for step in ("use", "drop"):
-        shell.run("kfctl", "certs", "rotate-fleet-ca", f"--until={step}", "--yes", timeout=120)
+        shell.run("kfctl", "certs", "rotate", "fleet-ca", f"--until={step}", "--yes", timeout=120)
         (leader,) = operator.leaders()
         leader.run("systemctl", "stop", "kubefort-coordinator")
         wait_for_agents(operator, shell)
@@ -95,12 +95,12 @@ def test_fleet_ca_rotation_survives_a_failover_at_each_step(operator: Operator) 
 
 
 def test_store_switches_to_sqlite_and_back_to_etcd(operator: Operator) -> None:
-    operator.kfctl("coordinator", "store", "sqlite", timeout=120)
+    operator.change({"store": "sqlite"}, timeout=120)
     remaining = operator.leaders()
     operator.retry(
         "keys on one host", lambda: [h for h in operator.hosts if h.exists(f"{DIRECTORY}/pki")] == remaining, 60
     )
-    operator.kfctl("coordinator", "store", "etcd", timeout=300)
+    operator.change({"store": "etcd"}, timeout=300)
     checks.nothing_to_change(operator)
 
 
@@ -127,7 +127,7 @@ def test_restore_of_a_healthy_etcd_keeps_the_coordinator_state(operator: Operato
     shell.run("kfctl", "etcd", "snapshot", "save", "with-token", timeout=120)
     assert token in shell.run("kfctl", "token", "list")
     shell.run("kfctl", "token", "delete", token)
-    print(shell.run("kfctl", "etcd", "restore", "with-token", "--discard-current-data", "--yes", timeout=400))
+    print(shell.run("kfctl", "restore", "--snapshot=with-token", "--discard-current-data", "--yes", timeout=400))
     operator.retry("three coordinators", lambda: three_coordinators(operator), 15)
     assert token not in shell.run("kfctl", "token", "list")
 
@@ -137,7 +137,7 @@ def test_last_remaining_follower_restores_etcd(operator: Operator, lab: Lab) -> 
     lost = [host for host in operator.hosts if host != remaining]
     lab.cut_power(*lost)
     assert "with-token" in remaining.run("kfctl", "etcd", "snapshot", "list")
-    print(remaining.run("kfctl", "etcd", "restore", f"--from-host={remaining.name}", "--yes", timeout=400))
+    print(remaining.run("kfctl", "restore", *(f"--lost={host.name}" for host in lost), "--yes", timeout=400))
     lab.restore_power(*lost)
     wait_for_agents(operator, remaining)
 

@@ -103,7 +103,7 @@ def test_applications_survive_the_first_host(operator: Operator) -> None:
 
 def test_reset_removes_kubeadm_credentials(operator: Operator) -> None:
     worker = operator.workers.pop()
-    operator.kfctl("reset", worker.name, "--yes")
+    operator.kfctl("node", "remove", worker.name, "--no-drain", "--yes")
     assert not worker.exists("/etc/kubernetes/kubelet.conf")
     assert worker.run("find", "/etc", "-path", "/etc/kubernetes*", "-name", "kubelet.conf") == ""
     checks.nodes_ready(operator)

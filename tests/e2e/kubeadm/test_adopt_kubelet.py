@@ -11,6 +11,7 @@ from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
+from tests.support.cluster.run_modes import setting
 from tests.support.kubeadm.preload import for_kubeadm
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -63,11 +64,11 @@ def test_kube_proxy_on_the_host_sets_the_default_conntrack_timeouts(operator: Op
     apply(operator, kubeProxy={})
     timeout = "net.netfilter.nf_conntrack_tcp_timeout_close_wait"
     operator.first.run("sysctl", "-w", f"{timeout}=60")
-    operator.kfctl("convert", "--component=kube-proxy", f"--to={mode}")
+    operator.change(setting(["kube-proxy"], mode))
     assert operator.first.run("sysctl", "-n", timeout).strip() == "3600"
     checks.pod_network_works(operator)
 
 
 def test_kubelet_is_verified_with_a_new_ca(operator: Operator) -> None:
-    operator.kfctl("certs", "rotate-ca", "--until=use")
+    operator.kfctl("certs", "rotate", "ca", "--until=use")
     assert running(operator)["maxPods"] == 77

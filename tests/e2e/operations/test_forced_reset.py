@@ -30,7 +30,7 @@ def test_revoked_worker_needs_a_bound_token(operator: Operator) -> None:
 def test_worker_cleans_up_and_joins_again_right_after_a_forced_reset(operator: Operator) -> None:
     (worker,) = operator.workers
     worker.write("/var/lib/kubelet/pods/old", "")
-    print(operator.first.run("kfctl", "reset", worker.name, "--yes", "--force"))
+    print(operator.first.run("kfctl", "node", "remove", worker.name, "--no-drain", "--yes", "--force"))
     print(worker.run(*operator.token(), timeout=300))
     worker.run("test", "!", "-e", "/var/lib/kubelet/pods/old")
     checks.nodes_ready(operator)
@@ -38,6 +38,6 @@ def test_worker_cleans_up_and_joins_again_right_after_a_forced_reset(operator: O
 
 def test_forced_reset_of_the_local_host_returns_when_it_is_clean(operator: Operator) -> None:
     for host in (*operator.workers, operator.first):
-        print(operator.first.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300))
+        print(operator.first.run("kfctl", "node", "remove", host.name, "--no-drain", "--yes", "--force", timeout=300))
     operator.first.run("test", "!", "-e", "/etc/kubernetes/admin.conf")
     operator.first.run("test", "!", "-e", "/var/lib/kubefort/identity")

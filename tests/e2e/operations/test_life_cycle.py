@@ -17,7 +17,7 @@ from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, overload, restores, web
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
-from tests.support.cluster.run_modes import COMPONENTS, active_modes
+from tests.support.cluster.run_modes import COMPONENTS, active_modes, setting
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -106,7 +106,7 @@ def test_conversion_causes_no_downtime_and_keeps_the_etcd_members(operator: Oper
     before, modes = members(), {"cp1": "static-pod", "cp2": "systemd", "cp3": "docker"}
     with web.no_downtime(operator, "conversion"):
         for name in ("cp2", "cp3"):
-            operator.kfctl("convert", "--component=all", f"--to={modes[name]}", f"--host={name}")
+            operator.change(setting(COMPONENTS, modes[name], name))
     for host in operator.control_planes:
         assert [active_modes(host, each) for each in COMPONENTS] == [[modes[host.name]]] * len(COMPONENTS)
     assert members() == before
@@ -118,27 +118,27 @@ def test_a_backup_brings_back_a_lost_coordinator_and_a_lost_quorum(
 ) -> None:
     coordinator, survivor, third = operator.control_planes
     operator.lead_coordinators(coordinator)
-    operator.kfctl("coordinator", "store", "sqlite")
+    operator.change({"store": "sqlite"})
     operator.retry("one coordinator", lambda: not survivor.exists("/var/lib/kubefort/coordinator"), 60)
     worker = operator.workers[0].name
     operator.kubectl("create", "secret", "generic", "saved", "--from-literal=word=kept")
     backup = restores.back_up(coordinator, tmp_path)
-    operator.kubectl("create", "secret", "generic", "too-late")
+    operator.kubectl("create", "secret", "generic", "after-the-backup")
     pod = checks.echo_pods(operator)[worker]
 
     lab.cut_power(coordinator, third)
     operator.control_planes[:] = [survivor]
-    restores.restore_coordinator(operator, survivor, backup)
+    restore = restores.prepare_restore(operator, survivor, backup, coordinator, third)
+    with operator.steps.step("kfctl restore"):
+        print(survivor.run(*restore, "--yes", timeout=900))
     operator.retry("the agents find the coordinator", lambda: restores.connected(survivor) == {"cp2", worker}, 300)
-    operator.kfctl("coordinator", "confirm", "--yes")
     operator.kfctl("etcd", "snapshot", "add", restores.BACKUP, "last")
-    with operator.steps.step("kfctl etcd restore"):
-        operator.kfctl("etcd", "restore", "last", "--yes", timeout=900)
     for lost in (coordinator, third):
-        operator.kfctl("reset", lost.name, "--force", "--yes")
+        operator.kfctl("node", "remove", lost.name, "--no-drain", "--force", "--yes")
 
-    secrets = {each["metadata"]["name"]: each["data"] for each in operator.get("secrets")["items"]}
-    assert secrets == {"saved": {"word": base64.b64encode(b"kept").decode()}}
+    secrets = {each["metadata"]["name"]: each.get("data") for each in operator.get("secrets")["items"]}
+    saved = {"word": base64.b64encode(b"kept").decode()}
+    assert secrets == {"saved": saved, "after-the-backup": None}, "the surviving member is newer than the backup"
     checks.nodes_ready(operator)
     checks.etcd_healthy(operator)
     checks.nothing_to_change(operator)

@@ -72,12 +72,12 @@ def relocate(operator: Operator, *flags: str, absent: Host | None = None) -> Non
     lab.restore_power(*present, wait=True)
     operator.vip = address(operator, 250)
     early, *late = present[1:]
-    early.run("kfctl", "reconnect", operator.first.address)
-    command = ("kfctl", "relocate", f"--vip={operator.vip}", "--yes", *flags)
+    early.run("kfctl", "address", "reconnect", operator.first.address)
+    command = ("kfctl", "address", "relocate", f"--vip={operator.vip}", "--yes", *flags)
     with operator.steps.step("relocate"), BackgroundCommand(operator.first, *command) as running:
         running.wait_for(rf"{late[-1].name}.* to connect", 180)
         for host in late:
-            host.run("kfctl", "reconnect", operator.first.address)
+            host.run("kfctl", "address", "reconnect", operator.first.address)
         print(running.succeed(400))
     operator.first.run("kubectl", "get", "configmap", name)
 
@@ -86,18 +86,18 @@ def test_all_hosts_move_to_another_network(operator: Operator) -> None:
     relocate(operator)
     all_followed(operator)
     assert "before" not in operator.first.run("ls", "/var/lib/etcd")
-    assert "nothing to change" in operator.kfctl("relocate", f"--vip={operator.vip}", "--yes")
+    assert "nothing to change" in operator.kfctl("address", "relocate", f"--vip={operator.vip}", "--yes")
 
 
 def test_planned_change_of_the_coordinators_host_fails_no_request(operator: Operator) -> None:
     host, new = operator.first, address(operator, 41)
-    assert host.run_coded("kfctl", "node", "set-address", host.name, new, check=False)[0] != 0
+    assert host.run_coded("kfctl", "address", "set", host.name, new, check=False)[0] != 0
     with Load(operator, port=8443, name="set-address") as load:
         host.run("sysctl", "net.ipv4.conf.eth0.promote_secondaries=1")
         host.run("ip", "address", "add", f"{new}/24", "dev", "eth0")
         host.run(*f"ip route change {address(operator, 0)}/24 dev eth0 proto kernel scope link src {new}".split())
         with operator.steps.step("set-address"):
-            operator.kfctl("node", "set-address", host.name, new)
+            operator.kfctl("address", "set", host.name, new)
         host.run("ip", "address", "del", f"{host.address}/24", "dev", "eth0")
         host.address = new
         all_followed(operator)
@@ -116,12 +116,12 @@ def test_coordinators_host_and_a_worker_boot_with_other_addresses(operator: Oper
 
 
 def test_three_coordinators_move_and_one_host_arrives_later(operator: Operator, lab: Lab) -> None:
-    operator.kfctl("coordinator", "store", "etcd")
+    operator.change({"store": "etcd"})
     late = operator.control_planes[2]
     relocate(operator, f"--skip={late.name}", absent=late)
     with operator.steps.step("the last host arrives"):
         lab.restore_power(late, wait=True)
-        late.run("kfctl", "reconnect", operator.first.address)
+        late.run("kfctl", "address", "reconnect", operator.first.address)
         all_followed(operator)
     operator.retry("three coordinators", lambda: "leader" in operator.first.run("kfctl", "status"), 180)
     checks.deploy_echo(operator)

@@ -64,8 +64,8 @@ def test_a_dead_control_plane_is_replaced(operator: Operator) -> None:
         return not next(host["connected"] for host in hosts if host["name"] == dead.name)
 
     operator.retry(f"the coordinator notices that {dead.name} is gone", noticed, 120)
-    with operator.steps.step(f"kfctl node replace {dead.name} --with cp4"):
-        output = operator.first.run("kfctl", "node", "replace", dead.name, "--with=cp4", "--yes", timeout=600)
+    with operator.steps.step(f"kfctl node remove {dead.name} --replace-with cp4"):
+        output = operator.first.run("kfctl", "node", "remove", dead.name, "--replace-with=cp4", "--yes", timeout=600)
     command = JOIN.search(output)
     assert command is not None, output
     new = operator.lab.create("cp4")

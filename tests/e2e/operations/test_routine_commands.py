@@ -16,6 +16,7 @@ from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
+from tests.support.cluster.run_modes import setting
 
 pytestmark = [pytest.mark.timeout(2400), pytest.mark.slow]
 
@@ -32,8 +33,7 @@ def operator(lab: Lab) -> Operator:
     checks.deploy_echo(operator)
     checks.cluster_works(operator)
     for name, mode in MODES.items():
-        convert = ("kfctl", "convert", "--component=kube-scheduler", f"--to={mode}", f"--host={name}")
-        operator.first.run(*convert, timeout=600)
+        operator.change(setting(["kube-scheduler"], mode, name))
     return operator
 
 

@@ -12,6 +12,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from tests.lab.disk import Disk
 from tests.lab.shell import run
 from tests.support.cluster import checks, services
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
-from tests.support.cluster.restores import BACKUP, SECRET, connected
+from tests.support.cluster.restores import BACKUP, SECRET
 from tests.support.damage import DAMAGES, empty
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -103,9 +104,10 @@ class Node:
             if "run the printed command" in command:
                 command = next(JOIN.finditer(output))[0]
             print(f"  $ {command}")
-            if "coordinator confirm" in command:
-                self.operator.retry("the agent has connected", lambda: connected(self.operator.first), 120)
-            output = self.sh(command.replace("coordinator confirm", "coordinator confirm --yes"))
+            if command.startswith("kfctl restore"):  # it fails while etcd is still starting, and then continues
+                self.operator.retry("the restore", partial(self.sh, f"{command} --yes"), 400)
+            else:
+                output = self.sh(command)
 
     def problems(self, since: float) -> list[str]:
         """Return the pods that have not become ready since the Unix time `since`, and the leaked addresses."""

@@ -133,9 +133,9 @@ class TestOneHost:
         boot_with_new_disk(operator, host)
         wait_for_finding(operator, "DataMissing", "does not have it")
         operator.kfctl("accept-data", host.name, "--yes")
-        wait_for_finding(operator, "EtcdQuorumLost", "kfctl etcd restore")
+        wait_for_finding(operator, "EtcdQuorumLost", "kfctl restore")
         assert not host.exists(f"{ETCD}/member/wal")
-        operator.kfctl("etcd", "restore", "good", "--yes")
+        operator.kfctl("restore", "--snapshot=good", "--yes")
         assert_healthy(operator)
 
 
@@ -194,6 +194,6 @@ class TestThreeFounders:
         host = operator.hosts[2]
         boot_without(operator, [host], ETCD)
         wait_for_finding(operator, "DataMissing")
-        operator.kfctl("reset", host.name, "--yes")
+        operator.kfctl("node", "remove", host.name, "--no-drain", "--yes")
         assert host.run("find", "/etc", "/var/lib", "/opt", "-name", "*kubefort-disk*") == ""
         assert host.exists(f"{late_disk.disk_of(ETCD)}/member/wal")

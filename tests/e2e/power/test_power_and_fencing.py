@@ -174,6 +174,6 @@ def test_two_of_three_coordinators_stay_off_after_a_power_loss(operator: Operato
 
 
 def test_only_coordinator_powers_on_two_hosts_after_a_power_loss(operator: Operator) -> None:
-    operator.kfctl("coordinator", "store", "sqlite")
+    operator.change({"store": "sqlite"})
     only = leader(operator)
     lose_power(operator, [next(host for host in operator.control_planes if host != only), operator.workers[0]])

@@ -15,7 +15,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.run_modes import COMPONENTS, active_modes
+from tests.support.cluster.run_modes import COMPONENTS, active_modes, setting
 
 pytestmark = [pytest.mark.timeout(3000), pytest.mark.slow]
 
@@ -45,7 +45,9 @@ def assert_run_mode(operator: Operator, components: tuple[str, ...], mode: str) 
 
 
 def by_command(operator: Operator, mode: str) -> str:
-    return operator.first.run("kfctl", "convert", "--component=all,kube-proxy", f"--to={mode}", timeout=1500)
+    """Replace the settings in `kfctl config edit`."""
+    file = operator.change_command(setting((*COMPONENTS, "kube-proxy"), mode))[-1]
+    return operator.first.run("kfctl", "config", "edit", env={"KUBE_EDITOR": f"cp {file}"}, timeout=1500)
 
 
 def by_file(operator: Operator, mode: str) -> str:
@@ -85,15 +87,15 @@ def test_all_components_are_converted_under_load(
 
 
 def test_a_second_conversion_changes_nothing(operator: Operator) -> None:
-    output = operator.first.run("kfctl", "convert", "--component=all", "--to=static-pod", timeout=60)
-    assert "nothing to change" in output
+    output = operator.change(setting(COMPONENTS, "static-pod"), timeout=60)
+    assert "already matches" in output
 
 
 def test_mixed_modes_survive_a_power_cut_of_all_hosts(operator: Operator) -> None:
     mixed = {"etcd": "docker", "kube-apiserver": "systemd", "kube-scheduler": "docker"}
     for component, mode in mixed.items():
-        operator.first.run("kfctl", "convert", f"--component={component}", f"--to={mode}", timeout=900)
-    operator.first.run("kfctl", "convert", "--component=etcd", "--to=systemd", "--host=cp2", timeout=600)
+        operator.change(setting([component], mode), timeout=900)
+    operator.change(setting(["etcd"], "systemd", "cp2"))
     blackout.survive(operator)
     print(operator.steps.table())
     assert active_modes(operator.control_planes[1], "etcd") == ["systemd"]

@@ -103,7 +103,7 @@ def test_drift_is_corrected_and_reported(operator: Operator) -> None:
 
 def test_a_reset_host_is_clean_and_can_join_again(operator: Operator) -> None:
     worker = operator.workers[1]
-    operator.first.run("kfctl", "reset", worker.name, "--yes", timeout=300)
+    operator.first.run("kfctl", "node", "remove", worker.name, "--no-drain", "--yes", timeout=300)
     assert worker.name not in {n["metadata"]["name"] for n in operator.get("nodes")["items"]}
     for path in ("/etc/kubernetes", "/var/lib/kubelet", "/etc/cni/net.d/10-kubefort.conflist"):
         assert not worker.exists(path), path

@@ -91,7 +91,8 @@ def test_host_whose_api_server_exits_is_reverted(operator: Operator, tmp_path: P
 
 
 def test_running_upgrade_is_rolled_back(operator: Operator) -> None:
-    with BackgroundCommand(operator.first, "kfctl", "upgrade", "resume") as background:
+    paused = json.loads(operator.first.run("kfctl", "upgrade", "status", "-o", "json"))["operation"]["id"]
+    with BackgroundCommand(operator.first, "kfctl", "operation", "resume", paused) as background:
         background.wait_for("kube-apiserver on cp1 to be healthy", 300)
         operator.kfctl("upgrade", "rollback", timeout=400)
     assert_old_and_schedulable(operator)

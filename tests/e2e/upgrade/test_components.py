@@ -53,20 +53,20 @@ def test_upgrade_only_kubelet(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW, etcd_suite="bookworm"))
     before = processes(operator, "kube-apiserver")
     with web.no_downtime(operator, "kubelet"):
-        operator.kfctl("upgrade", "component", "kubelet", NEW)
+        operator.kfctl("upgrade", "apply", "--component", "kubelet", NEW)
     assert checks.kubelets(operator) == {NEW}
     assert processes(operator, "kube-apiserver") == before
 
 
 def test_upgrade_only_containerd_after_unavailable_version_fails(operator: Operator) -> None:
     each(lambda host: host.run("sh", "-ec", REPOSITORY, timeout=120), operator.hosts)
-    wrong = ("kfctl", "upgrade", "component", "containerd", "9.9")
+    wrong = ("kfctl", "upgrade", "apply", "--component", "containerd", "9.9")
     code, output = operator.first.run_coded(*wrong, check=False, timeout=300)
     assert (code, "cannot install version 9.9" in output) == (1, True), output
     package = operator.first.run("dpkg-deb", "--field", "/srv/repository/new.deb", "Version").strip()
     assert containerd_minors(operator) == {"1.6"}
     with web.no_downtime(operator, "containerd"):
-        operator.kfctl("upgrade", "component", "containerd", package)
+        operator.kfctl("upgrade", "apply", "--component", "containerd", package)
     assert containerd_minors(operator) == {"1.7"}
 
 
@@ -79,7 +79,7 @@ def test_kubernetes_patch_release_keeps_etcd(operator: Operator) -> None:
 def test_upgrade_only_etcd_from_another_bundle(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(PREVIOUS_MINOR, etcd_suite="trixie"))
     with web.no_downtime(operator, "etcd 3.5"):
-        operator.kfctl("upgrade", "component", "etcd", PREVIOUS_MINOR)
+        operator.kfctl("upgrade", "apply", "--component", "etcd", PREVIOUS_MINOR)
     assert checks.etcd_minors(operator) == {"3.5"}
     operator.kfctl("etcd", "snapshot", "save")
     checks.healthy(operator)

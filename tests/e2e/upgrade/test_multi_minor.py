@@ -63,7 +63,8 @@ def test_two_minors_finish_under_load_after_a_pause_and_a_killed_kfctl(operator:
     with web.no_downtime(operator, f"{BETWEEN} and {NEW}"):
         with BackgroundCommand(operator.first, "kfctl", *command) as background:
             background.wait_for("Install kube-proxy", 1500)
-            operator.kfctl("upgrade", "pause")
+            running = json.loads(operator.first.run("kfctl", "upgrade", "status", "-o", "json"))["operation"]
+            operator.kfctl("operation", "pause", running["id"])
             background.wait()
         assert checks.kubelets(operator) == {PATCH, BETWEEN}
         assert unfinished_operations(operator) == ["paused", "queued"]

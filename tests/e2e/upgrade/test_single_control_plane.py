@@ -35,9 +35,9 @@ def test_upgrade_and_rollback(operator: Operator) -> None:
 def test_certificates_and_all_keys_are_rotated(operator: Operator) -> None:
     for command, file in (
         ("renew", "pki/apiserver.crt"),
-        ("rotate-ca", "pki/etcd/ca.crt"),
-        ("rotate-encryption-key", "encryption/config.yaml"),
-        ("rotate-sa-key --until=accept", "pki/sa.pub"),
+        ("rotate ca", "pki/etcd/ca.crt"),
+        ("rotate encryption-key", "encryption/config.yaml"),
+        ("rotate sa-key --until=accept", "pki/sa.pub"),
     ):
         before = operator.first.read(f"/etc/kubernetes/{file}")
         operator.kfctl("certs", *command.split())

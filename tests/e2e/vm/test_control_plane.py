@@ -9,6 +9,7 @@ import pytest
 from tests.lab import Lab, artifacts, bundle, until
 from tests.support.cluster import checks, first_hour, kernel, leftovers
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
+from tests.support.cluster.run_modes import setting
 
 pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -98,7 +99,7 @@ def test_a_reboot_ends_pods_gracefully_and_the_control_plane_returns(operator: O
 def test_services_work_in_ipvs_mode(operator: Operator) -> None:
     vm = operator.first
     with operator.steps.step("change kube-proxy to a unit in IPVS mode"):
-        operator.kfctl("convert", "--component=kube-proxy", "--to=systemd")  # the lab's image has no ipset
+        operator.change(setting(["kube-proxy"], "systemd"))  # the lab's image has no ipset
         operator.settings["components"]["kube-proxy"] = {"runMode": "systemd"}
         operator.settings["kubeProxy"] = {"mode": "ipvs"}
         vm.write(CLUSTER_FILE, operator.cluster_file())
@@ -112,8 +113,8 @@ def test_services_work_in_ipvs_mode(operator: Operator) -> None:
 
 
 def test_reset_leaves_the_host_as_it_was(operator: Operator, before_init: leftovers.Snapshot) -> None:
-    with operator.steps.step("kfctl reset cp1"):
-        operator.kfctl("reset", "--local", "--yes")
+    with operator.steps.step("kfctl reset"):
+        operator.kfctl("reset", "--yes")
     leftovers.delete_retained_etcd_data(operator.first)
     first_hour.check_as_before(operator.first, before_init)
     assert operator.first.run("sh", "-ec", "ipvsadm --save --numeric; ipset list -name") == ""

@@ -133,7 +133,7 @@ def test_the_node_returns_after_a_power_cut_that_loses_unsynced_writes(operator:
 
 
 def test_reset_restores_swap_and_leaves_nothing(operator: Operator, vm: Host, before_join: leftovers.Snapshot) -> None:
-    with operator.steps.step("kfctl reset vm1"):
+    with operator.steps.step("kfctl node remove vm1"):
         operator.force_reset(vm)
     first_hour.check_as_before(vm, before_join)
 

@@ -19,6 +19,7 @@ PYTHON = "/usr/lib/kubefort/bin/python"
 ADMIN = "/etc/kubernetes/admin.conf"
 BUNDLE = "/root/bundle"
 CLUSTER_FILE = "/root/cluster.yaml"
+CHANGE_FILE = "/root/change.yaml"
 JOIN = re.compile(r"kfctl join \S+ --token \S+ --ca-cert-hash \S+")
 
 
@@ -114,8 +115,8 @@ class Operator:
             host.run(*self.token(self.role(host)), timeout=600)
 
     def force_reset(self, host: Host) -> None:
-        """Run `kfctl reset --force`, and wait until the host has cleaned up in the background."""
-        self.first.run("kfctl", "reset", host.name, "--yes", "--force", timeout=300)
+        """Run `kfctl node remove --force --no-drain`, and wait until the host has cleaned up in the background."""
+        self.first.run("kfctl", "node", "remove", host.name, "--no-drain", "--yes", "--force", timeout=300)
         host.run("sh", "-c", "while test -e /var/lib/kubefort/spec.json; do sleep 0.5; done", timeout=300)
 
     def build(self) -> None:
@@ -195,6 +196,15 @@ class Operator:
         output = self.first.run("kfctl", *arguments, timeout=timeout)
         print(output)
         return output
+
+    def change_command(self, settings: dict[str, Any]) -> tuple[str, ...]:
+        """Write a cluster.yaml with only these settings on the first host, and return the command that applies it."""
+        self.first.write(CHANGE_FILE, json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}))
+        return ("kfctl", "apply", "-f", CHANGE_FILE)
+
+    def change(self, settings: dict[str, Any], timeout: float = 600.0) -> str:
+        """Apply these settings, and leave the others as they are. Print and return the output."""
+        return self.kfctl(*self.change_command(settings)[1:], timeout=timeout)
 
     def add_bundle(self, directory: Path) -> None:
         self.lab.observe()  # an upgrade follows

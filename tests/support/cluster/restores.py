@@ -25,21 +25,18 @@ def back_up(host: Host, directory: Path) -> Path:
     return download(host, BACKUP, directory)
 
 
-def restore_coordinator(operator: Operator, host: Host, backup: Path) -> None:
-    """Restore the coordinator from a local backup file on a host, and add the bundle."""
+def prepare_restore(operator: Operator, host: Host, backup: Path, *lost: Host) -> list[str]:
+    """Put the bundle and a local backup file on a host, and return the command that restores without `lost`."""
     host.put(backup, BACKUP)
     host.put(bundle.ensure(operator.version), BUNDLE)
-    with operator.steps.step(f"kfctl coordinator restore on {host.name}"):
-        print(host.run("kfctl", "coordinator", "restore", BACKUP, env=SECRET, timeout=300))
-    host.run("kfctl", "bundle", "add", BUNDLE, timeout=300)
+    named = [f"--lost={each.name}" for each in lost]
+    return ["env", *map("=".join, SECRET.items()), "kfctl", "restore", BACKUP, "--bundle", BUNDLE, *named]
 
 
-def prepare_new_host(operator: Operator, host: Host, backup: Path) -> list[str]:
-    """Put the package, the bundle and a local backup file on a new host, and return the command that restores it."""
+def prepare_new_host(operator: Operator, host: Host, backup: Path, *lost: Host) -> list[str]:
+    """Like `prepare_restore`, and also install the package."""
     operator.install_on(host)
-    host.put(backup, BACKUP)
-    host.put(bundle.ensure(operator.version), BUNDLE)
-    return ["env", *map("=".join, SECRET.items()), "kfctl", "restore", BACKUP, "--bundle", BUNDLE]
+    return prepare_restore(operator, host, backup, *lost)
 
 
 def connected(host: Host) -> set[str]:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import PurePath
+from typing import Any
 
 from tests.lab import Host
 from tests.support.cluster import checks
@@ -34,17 +36,25 @@ def one_in_each(operator: Operator) -> None:
     operator.settings["hosts"] += [{"name": host.name, "role": "worker"} for host in operator.workers]
 
 
+def setting(components: Iterable[str], mode: str, control_plane: str = "") -> dict[str, Any]:
+    """Return the settings that give components a run mode, everywhere or on one control-plane host."""
+    if control_plane:
+        return {
+            "hosts": [{"name": control_plane, "role": "control-plane", "runModes": dict.fromkeys(components, mode)}]
+        }
+    return {"components": {name: {"runMode": mode} for name in components}}
+
+
 def convert(operator: Operator, mode: str, rng: random.Random | None = None) -> None:
     """Convert all control-plane components to a run mode. "mixed" picks a random mode per component and host."""
     checks.nothing_to_change(operator, 240)  # also waits for the agents to reconnect after a power cut
-    with operator.steps.step(f"kfctl convert: everything to {mode}"):
+    with operator.steps.step(f"convert everything to {mode}"):
         if mode != MIXED:
-            operator.first.run("kfctl", "convert", "--component=all", f"--to={mode}", timeout=1500)
+            operator.change(setting(COMPONENTS, mode), timeout=1500)
             return
         for host in operator.control_planes:
             for to, components in mixture(rng or random.Random()).items():
-                flags = (f"--component={','.join(components)}", f"--to={to}", f"--host={host.name}")
-                operator.first.run("kfctl", "convert", *flags, timeout=900)
+                operator.change(setting(components, to, host.name), timeout=900)
                 operator.steps.figure(f"  {', '.join(components)} of {host.name}", to)
 
 

@@ -149,7 +149,7 @@ def create_state(directory: Path, count: int, store: StoreKind) -> None:
 
 
 def _move_to_etcd(directory: Path, members: Members) -> None:
-    """Do what `kfctl coordinator store etcd` and a control-plane agent do together."""
+    """Do what the setting `store: etcd` and a control-plane agent do together."""
     members.user.write(directory, "client")
     (directory / "store.key").write_bytes(os.urandom(32))
     tls = str(directory / "ca.crt"), str(directory / "client.crt"), str(directory / "client.key")
