@@ -40,7 +40,7 @@ def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
         if same[0]:
             raise Refused(
                 f"another host named {facts.hostname} already exists with a different machine-id",
-                f"rename this host, or remove the other one with `kfctl reset {other.name}`",
+                f"rename this host, or remove the other one with `kfctl node remove {other.name} --no-drain`",
             )
         if same[1]:
             raise Refused(
@@ -78,7 +78,7 @@ class Enrolment(EnrolmentServiceServicer):
         check_clock(facts.hostname, request.time, coordinator.clock())
         check_host_name(facts.hostname)
         version = coordinator.records.require_cluster().cluster.kubernetes_version
-        for bundle in coordinator.bundles.all():  # after `kfctl coordinator restore`, there is none yet
+        for bundle in coordinator.bundles.all():  # after a restore of the coordinator, there is none yet
             if bundle.kubernetes_version == version:
                 bundle.require_architecture(facts.hostname, facts.architecture)
         known = self._known(facts)
@@ -95,7 +95,7 @@ class Enrolment(EnrolmentServiceServicer):
         if known is not None and (known.leaving or known.stage == "absent"):
             raise Refused(
                 f"cannot enrol {known.name}: it is being removed from the cluster",
-                f"finish the removal with `kfctl reset {known.name} --force`, then join again",
+                f"finish the removal with `kfctl node remove {known.name} --force --no-drain`, then join again",
             )
         certificate = coordinator.pki.fleet_ca.sign(request.csr, facts.hostname, (identity.AGENTS,))
         with coordinator.publisher.transaction():
@@ -181,7 +181,7 @@ class Enrolment(EnrolmentServiceServicer):
         message = f"{host.name} has lost its cluster state and will rejoin"
         if host.etcd is not None and not others:
             feature.check(self._coordinator, hooks.LostEtcd(host.name))
-            message += " after you run `kfctl etcd restore SNAPSHOT`"
+            message += " after you run `kfctl restore --snapshot SNAPSHOT`"
         self._coordinator.events.record(host.name, "HostLost", message, warning=True)
         return True
 
@@ -204,7 +204,7 @@ class Enrolment(EnrolmentServiceServicer):
             if known.role != token.role:
                 raise Refused(
                     f"{known.name} is already enrolled as a {known.role}, but this token is for a {token.role}",
-                    f"run `kfctl node readmit {known.name}`, or run `kfctl reset {known.name}` first",
+                    f"run `kfctl node readmit {known.name}`, or run `kfctl node remove {known.name} --no-drain` first",
                 )
             return msgspec.structs.replace(
                 known,

@@ -118,7 +118,7 @@ class Terms:
             if host.key_hashes and self.diverged_fields(host.name):
                 raise Refused(
                     f"{host.name} has diverged from the restored coordinator state, and may have newer keys",
-                    f"run `kfctl coordinator force-sync {host.name}` first",
+                    f"run `kfctl restore --sync {host.name}` first",
                 )
 
     def blocker(self, name: str) -> str:
@@ -127,7 +127,7 @@ class Terms:
         if not fields:
             return ""
         what = f"{name} has diverged from the restored coordinator state ({', '.join(fields)})"
-        return f"an operator: {what} and gets no updates until you run `kfctl coordinator force-sync {name}`"
+        return f"an operator: {what} and gets no updates until you run `kfctl restore --sync {name}`"
 
     def force_sync(self, name: str) -> None:
         """Make the coordinator's state authoritative for a diverged host. Does nothing for any other host.

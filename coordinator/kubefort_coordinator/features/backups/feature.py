@@ -57,7 +57,7 @@ class Backups(Feature):
             case hooks.LostEtcd(host) if not any(each.verified for each in SNAPSHOT_TABLE.all(coordinator.records)):
                 raise Refused(
                     f"cannot recover the cluster: {host} lost the only etcd member, and no snapshot exists",
-                    f"run `kfctl reset {host} --force`, then create a new cluster with `kfctl init`",
+                    f"run `kfctl node remove {host} --force --no-drain`, then `kfctl init` for a new cluster",
                 )
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
@@ -114,5 +114,5 @@ def _check_snapshots(host: HostRecord, coordinator: Coordinator) -> None:
         raise Refused(
             f"cannot reset {host.name}: it has the only copy of the etcd snapshot {format_names(names)}",
             f"copy each from {SNAPSHOTS} and run `kfctl etcd snapshot add FILE`; "
-            f"to delete them instead, run `kfctl reset {host.name} --force`",
+            f"to delete them instead, run `kfctl node remove {host.name} --force --no-drain`",
         )

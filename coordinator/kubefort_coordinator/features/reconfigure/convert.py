@@ -166,7 +166,7 @@ class Convert(ChangeHosts):
         )
 
     def hint(self, coordinator: Coordinator) -> str:
-        return "to undo the conversion on the other hosts, run `kfctl convert` with the previous run mode"
+        return "to undo the conversion on the other hosts, apply the previous run mode with `kfctl apply`"
 
 
 @dataclass(frozen=True)

@@ -39,11 +39,9 @@ class UpdateServices(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
-            return Done("the Services are updated when you run `kfctl coordinator confirm`")
-        pool, progress = (
-            coordinator.records.require_cluster().cluster.service_load_balancer,
-            coordinator.memory(ServiceProgress),
-        )
+            return Done("the Services are updated when you confirm the state with `kfctl restore`")
+        pool = coordinator.records.require_cluster().cluster.service_load_balancer
+        progress = coordinator.memory(ServiceProgress)
         done = progress.pool == pool and not progress.unwritten if pool else coordinator.records.services() is None
         return (
             DONE if done else Wait(f"the Services to be updated{f' ({progress.error})' if progress.error else ''}", 0.3)
