@@ -27,6 +27,7 @@ from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.backups.backup import take_over
+from kubefort_coordinator.features.backups.records import require_snapshot
 from kubefort_coordinator.features.restore import etcd as etcd_restore
 
 from tests.support.coordinator.fakes import FakeEtcd
@@ -183,7 +184,7 @@ async def test_a_restore_of_a_snapshot_continues_after_a_failure(shell: Shell, m
         assert (await shell.restore("--lost=cp-1,cp-3", "--snapshot=good", "--yes"))[:2] == (1, ["restore-etcd"])
     assert (await shell.restore("--yes"))[:2] == (0, ["resume"])
     assert shell.operations() == [("etcd-restore", "succeeded")]
-    assert shell.restored_from() == [shell.world.coordinator.records.require_snapshot("good").data]
+    assert shell.restored_from() == [require_snapshot(shell.world.coordinator.records, "good").data]
 
 
 async def test_one_command_restores_the_coordinator_and_then_etcd(
