@@ -33,7 +33,7 @@ from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.output.progress import reporter
 
-AGENTS_S = 150.0
+AGENTS_S = 300.0
 """How long agents may need to find a coordinator at another address, after trying the hosts that are lost."""
 
 
@@ -49,6 +49,7 @@ class Restore:
     yes: bool
     dry_run: bool
     _done: list[Step] = field(default_factory=list)
+    _is_claimed: bool = False
     _cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
     def run(self) -> None:
@@ -65,7 +66,9 @@ class Restore:
                 if step in self._done:
                     raise KubefortError(f"this step had no effect: {step.title}", "run `kfctl doctor`")
                 if step.action == "cluster":
-                    return self._restore_cluster(facts, step)
+                    if self._restore_cluster(facts, step):
+                        return None
+                    continue
                 asyncio.run(self._take(facts, step))
                 if self.dry_run:
                     text = "Dry run. Nothing was changed. Any further steps depend on the result of this one."
@@ -103,18 +106,21 @@ class Restore:
             return await restore_facts.from_coordinator(client)
 
     def _claim_this_host(self) -> None:
+        if self._is_claimed:
+            return
         this_host.require_root("restore")
         disks.require_data("state", "coordinator")
         self._cleanup.enter_context(this_host.exclusive_lock("restore", "wait for it, or run `kfctl operation watch`"))
+        self._is_claimed = True
 
-    def _restore_cluster(self, facts: Facts, step: Step) -> None:
+    def _restore_cluster(self, facts: Facts, step: Step) -> bool:
+        """Return False if an earlier run's restore had already ended, so that anything may have happened since."""
         self._announce(facts, step)  # what it loses is known only when the backup has been verified
         with contextlib.closing(reporter(self.output)) as report:
             plan = restore_cluster.begin(
                 self.options, self.sources, lambda: self._secret, report, yes=self.yes, dry_run=self.dry_run
             )
-            if plan is not None:
-                asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
+            return plan is None or asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
 
     async def _take(self, facts: Facts, step: Step) -> None:
         if isinstance(facts, Served):
@@ -128,7 +134,7 @@ class Restore:
             await leaderless.take_over(self.options.operator_config)
         else:
             await self._start_coordinator(address)
-        click.echo("This host runs the coordinator. Waiting for the agents to connect.", err=True)
+        click.echo("Waiting for the coordinator, and for the agents to connect.", err=True)
         await leaderless.wait_for(self.options.operator_config, self._agents_are_back, AGENTS_S)
         return None
 
@@ -138,7 +144,7 @@ class Restore:
             arguments = ("restore", self.options.source, "--address", address)
             await coordinator_setup.call("cannot restore the coordinator", *arguments, stdin=f"{self._secret}\n")
         address = address or (await restore_facts.of_this_host()).address
-        await coordinator_setup.coordinator(address, self.options.operator_config)
+        await coordinator_setup.coordinator(address, self.options.operator_config, moved=True)
         await coordinator_setup.open_ports(address)
         async with connect(self.options.operator_config) as client:
             await self._add_bundles(client)
@@ -216,16 +222,19 @@ class Restore:
             text = "Nothing is lost, and nothing was changed."
         if not actions and self.request.backup:
             text += " The backup was not used."
-        steps = [*_next_steps(facts, has_changed=bool(actions))]
+        steps = [*_next_steps(facts, self.request, has_changed=bool(actions))]
         text = "\n".join((_section("Found:", seen), _section(f"{text} Next:" if steps else text, steps)))
         reporter(self.output).result(text, status="restored" if actions else "unchanged", actions=actions, found=seen)
 
 
-def _next_steps(facts: Served, *, has_changed: bool) -> Iterator[str]:
+def _next_steps(facts: Served, request: Request, *, has_changed: bool) -> Iterator[str]:
     if facts.diverged:
         yield "add any hosts that joined after the backup, and run `kfctl apply` with your current cluster.yaml"
-        yield "then run `kfctl restore` again, which offers to revert the hosts that still differ"
-    if facts.silent:
+        yield "then run `kfctl restore` without --yes, which offers to revert the hosts that still differ"
+    if facts.silent and request.backup and has_changed:  # it would run a second coordinator, and perhaps a second etcd
+        yield "keep the old coordinator's host powered off, and run `kfctl node remove HOST --force --no-drain` for it"
+        yield f"then power on or remove the rest of these hosts: {listed(facts.silent)}"
+    elif facts.silent:
         yield f"power on {listed(facts.silent)}, or remove each with `kfctl node remove HOST --force --no-drain`"
     if has_changed or facts.with_data("lost", "disk-missing"):
         yield "check the cluster with `kfctl doctor`"

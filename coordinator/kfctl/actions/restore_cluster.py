@@ -20,6 +20,7 @@ from kubefort.errors import KubefortError, Refused, describe
 from kubefort.kubeadm.addresses import API_PORT, canonical, host_port
 from kubefort.model import document
 from kubefort.model.cluster import Cluster
+from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.restore import PLAN, RestorePlan, RestoreRequest
 from kubefort.model.status import Check
 from kubefort.system import files, paths
@@ -61,7 +62,7 @@ class RestoreOptions:
 def is_unfinished() -> bool:
     """Return whether an earlier run has changed this host and has not finished. Only root can tell."""
     plan = _earlier()
-    return plan is not None and not plan.finished
+    return plan is not None and not plan.finished and not coordinator_setup.is_replica()
 
 
 def begin(
@@ -246,15 +247,19 @@ def _commit(work: Path, plan: RestorePlan) -> None:
     files.sync_directory(paths.STATE)
 
 
-async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, report: Reporter) -> None:
-    """Start the coordinator, enrol this host, and follow the operation. Every step can be repeated."""
+async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, report: Reporter) -> bool:
+    """Start the coordinator, enrol this host, and follow the operation. Every step can be repeated.
+
+    Returns False, and prints no result, if the operation had already succeeded without the command that began it.
+    """
     host, address = plan.request.facts.hostname, plan.request.facts.address
     for directory in map(Path, plan.request.bundles):
         if directory.parent == paths.INCOMING:
             staging.discard(directory)
     report.note(f"setting up the coordinator on {host} at {address}")
     async with Client(await coordinator_setup.coordinator(address, options.operator_config)) as client:
-        if (await client.operation(plan.operation)).status != "succeeded":
+        known = (await client.overview(NO_HOSTS)).operations  # an old one is no longer listed
+        if is_open := any(each.id == plan.operation and each.status != "succeeded" for each in known):
             await client.resume(plan.operation, options.ignored)
             await join_first(client, host, address, options.ignored, report)
             raise_unless_succeeded(await follow(lambda: client.states(plan.operation), report, timeout))
@@ -268,4 +273,8 @@ async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, rep
     lines += ["For each lost worker:       kfctl node remove HOST --force --no-drain"] if plan.workers else []
     lines += ["Add hosts:                  kfctl token create --role control-plane|worker"]
     lines += ["Then save a new backup:     kfctl backup FILE"]
-    report.result("\n".join(lines), status="restored", host=host, address=address, workers=plan.workers)
+    if is_open:
+        report.result("\n".join(lines), status="restored", host=host, address=address, workers=plan.workers)
+    else:
+        report.note("\n".join(("an earlier restore on this host has already ended", *lines[2:])))
+    return is_open

@@ -56,6 +56,7 @@ class Request:
     discard: bool = False
     sync: str = ""
     new_addresses: bool = False
+    yes: bool = False
 
 
 @dataclass(frozen=True)
@@ -70,6 +71,7 @@ class Unserved:
         serving: The hosts on which a coordinator of this cluster listens.
         replicated: Every control-plane host has a copy of the coordinator state.
         saved: When the backup was made, in words.
+        etcd_healthy: This host has a replica, and has found every etcd member healthy.
     """
 
     host: str
@@ -83,6 +85,7 @@ class Unserved:
     replicated: bool = False
     snapshots: tuple[str, ...] = ()
     saved: str = ""
+    etcd_healthy: bool = False
 
     @property
     def silent(self) -> list[str]:
@@ -205,7 +208,20 @@ def _take_over(facts: Unserved, request: Request) -> Step | Refusal:
     return (
         _unknown_snapshot(facts, request)
         or _not_answering(facts.silent, request)
+        or _may_recover(facts, request)
         or Step("take-over", f"Run the only coordinator on {facts.host}, from its copy of the state", loses=loses)
+    )
+
+
+def _may_recover(facts: Unserved, request: Request) -> Refusal | None:
+    """An etcd that is starting, full or overloaded elects a leader again, and so does one behind a firewall."""
+    if facts.etcd_healthy or request.lost or request.snapshot or request.from_host:
+        return None
+    return Refusal(
+        "Repairable",
+        "no coordinator leads because etcd is not healthy, but nothing shows that its data is lost",
+        "wait a few minutes, or run `kfctl doctor` on each control-plane host and repair its member\n"
+        "only if the etcd data on most of them is lost, re-run the command with --lost and their names",
     )
 
 
@@ -258,7 +274,8 @@ def _with_one(facts: Served, request: Request, done: set[Action]) -> Step | Refu
         blocking = [each.name for each in facts.control_planes if each.name in facts.diverged]
         return _sync(blocking[0]) if blocking and isinstance(found, Step) else found
     # After any other step, the operator first gets the chance to give the coordinator what the hosts have.
-    return _sync(facts.diverged[0]) if facts.diverged and done <= {"sync"} else None
+    # That chance must also survive a script that runs the same command again.
+    return _sync(facts.diverged[0]) if facts.diverged and done <= {"sync"} and not request.yes else None
 
 
 def _sync(host: str) -> Step:
@@ -271,7 +288,8 @@ def _etcd(facts: Served, request: Request, done: set[Action]) -> Step | Refusal 
         if is_chosen or not (facts.has_quorum or done):
             return Refusal("ExternalEtcd", "cannot restore an external etcd", "repair or restore it with its own tools")
         return None
-    if earlier and earlier.status != "aborted" and not is_chosen:
+    needs_lost = earlier is not None and any(each.host in request.lost for each in earlier.phases)
+    if earlier and earlier.status != "aborted" and not is_chosen and not needs_lost:
         return Step("resume", f"Continue the operation {earlier.id} ({earlier.title})")
     if refusal := _unknown_snapshot(facts, request):
         return refusal
@@ -310,7 +328,8 @@ def _best_survivor(facts: Served, members: int) -> Step | Refusal:
     choose = "choose the data with --from-host HOST or --snapshot NAME"
     if facts.unfinished:
         id = facts.unfinished.id
-        return Refusal("Aborted", f"the restore {id} was aborted", f"run `kfctl operation resume {id}`, or {choose}")
+        hint = f"if all its hosts are back, run `kfctl operation resume {id}`; otherwise abort it, and {choose}"
+        return Refusal("Aborted", f"the restore {id} was aborted, or needs a host that is lost", hint)
     if len(usable) > members // 2 or (usable and not survivors):
         return Refusal(
             "Repairable",
@@ -346,6 +365,8 @@ def _unknown_snapshot(facts: Facts, request: Request) -> Refusal | None:
     if not request.snapshot or request.snapshot in facts.snapshots:
         return None
     hint = "run `kfctl etcd snapshot list`, or import the snapshot with `kfctl etcd snapshot add FILE`"
+    if isinstance(facts, Unserved):
+        hint += "\nan import needs a coordinator: to get one, first run `kfctl restore` without --snapshot"
     return Refusal("UnknownSnapshot", f"snapshot {request.snapshot} not found", hint)
 
 
@@ -356,7 +377,7 @@ def _not_answering(silent: Sequence[str], request: Request) -> Refusal | None:
         "NotAnswering",
         f"no answer from {listed(names)}; a host that is only off or cut off may have the newest data",
         "power those hosts on, or repair the network; if a host runs, run `kfctl doctor` on it\n"
-        f"only if they can never return, keep them powered off, and re-run the command with --lost {','.join(silent)}",
+        f"only to go on without their data, keep them powered off, and run the command with --lost {','.join(silent)}",
     )
 
 

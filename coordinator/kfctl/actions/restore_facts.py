@@ -23,7 +23,7 @@ from kubefort.system import paths
 from kubefort.system.reachability import is_reachable
 from msgspec.structs import replace
 
-from kfctl.actions import backup, restore_cluster
+from kfctl.actions import backup, leaderless, restore_cluster
 from kfctl.actions.restore_cluster import RestoreOptions
 from kfctl.actions.restore_decision import ControlPlane, LocalState, Served, Unserved
 from kfctl.api.client import Client
@@ -113,6 +113,7 @@ async def from_this_host(
         _with_certificate(hosts, (paths.ENROLMENT_PORT,), cas),
         _reachable(hosts, host) if is_member else _with_certificate(hosts, restore_cluster.PORTS, cas),
     )
+    members = await leaderless.etcd_members() if state == "replica" and not lost else ()
     return Unserved(
         host=host,
         problem=problem,
@@ -125,6 +126,7 @@ async def from_this_host(
         replicated=stored.replicated,
         snapshots=stored.snapshots,
         saved=clock(stored.saved),
+        etcd_healthy=bool(members) and all(each.healthy for each in members),
     )
 
 

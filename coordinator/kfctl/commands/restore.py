@@ -17,7 +17,7 @@ from kfctl.cli.source_options import Sources, source_options
     type=Names(),
     multiple=True,
     metavar="HOST,...",
-    help="Hosts that can never return, and that you keep powered off. The restore goes on without them.",
+    help="Hosts whose data is lost, and that you keep powered off. The restore goes on without them.",
 )
 @click.option(
     "--snapshot",
@@ -79,7 +79,7 @@ from kfctl.cli.source_options import Sources, source_options
 @ignore_option
 @timeout_option("60m")
 @mutating(
-    yes="Skip the confirmation prompts. This names no host as lost, and chooses no snapshot.",
+    yes="Skip the confirmation prompts. This names no host as lost or to sync, and chooses no snapshot.",
     dry_run="Print what was found, the next step and what it would lose, without changing anything.",
 )
 @output_option
@@ -164,5 +164,5 @@ def command(
         ignored=ignored,
     )
     names, moves = tuple(name for each in lost for name in each), bool(vip or endpoint or service_addresses)
-    request = Request(options.source, names, snapshot, from_host, discard, sync, moves)
+    request = Request(options.source, names, snapshot, from_host, discard, sync, moves, yes)
     Restore(request, options, sources, timeout, output, yes, dry_run).run()

@@ -25,11 +25,12 @@ BINARY = "kubefort-coordinator"
 UNIT = "kubefort-coordinator.service"
 
 
-async def coordinator(address: str, config: Path) -> Operator:
+async def coordinator(address: str, config: Path, *, moved: bool = False) -> Operator:
     """Set up and start the coordinator at `address`, and return the operator credentials in `config`.
 
     Creates new credentials if they are missing, expired, revoked, or were issued by an earlier coordinator on this
     host. Raises Unavailable if the coordinator does not start, and InvalidInput if its package is not installed.
+    With `moved`, credentials that name only other hosts are replaced too.
     """
     if is_replica():
         return await _of_replica(config)
@@ -41,6 +42,7 @@ async def coordinator(address: str, config: Path) -> Operator:
         operator is None
         or identity.certificate_hash(operator.identity.ca) != ca_cert_hash
         or len(fleet_ca.certificates(operator.identity.ca)) > 1  # a restored coordinator may not know the newer CA
+        or (moved and host_port(address, paths.FLEET_PORT) not in operator.address.split(","))
         or not await _is_accepted(operator)
     ):
         operator = await _admit(address)

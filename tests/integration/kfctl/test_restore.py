@@ -192,7 +192,7 @@ async def test_one_command_restores_the_coordinator_and_then_etcd(
 ) -> None:
     world, loop, directory = shell.world, asyncio.get_running_loop(), shell.world.directory
 
-    async def start(*_: object) -> Operator:
+    async def start(*_: object, **__: object) -> Operator:
         if not attempts:
             attempts.append(1)
             raise Unavailable("the service does not start")
@@ -216,7 +216,8 @@ async def test_one_command_restores_the_coordinator_and_then_etcd(
     code, actions, errors = await shell.restore(*words)
     assert (code, actions) == (0, ["start", "confirm", "restore-etcd"]), errors
     assert (shell.restored_from(), world.host_named("w-1").specs[-1].ignored_checks) == ([None], ("Mem",))
-    assert (await shell.restore("--yes"))[:2] == (0, ["sync"])
+    assert (await shell.restore(*words))[:2] == (0, []), "the same command again discards nothing"
+    assert (await shell.restore(input="y\n"))[:2] == (0, ["sync"])
     assert world.host_named("w-1").specs[-1].ignored_checks == ()
 
 

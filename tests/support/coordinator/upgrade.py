@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
+import pytest
 from kubefort.model.cluster import HostEntry
 from kubefort.model.operation import GateSettings, OperationState, UpgradeArguments
+from kubefort.v1 import control_pb2
 
+from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.running import Running, arguments
+from tests.support.coordinator.world import LONG, World
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = ("cp-1", "cp-2", "cp-3")
@@ -58,3 +65,19 @@ def steps_since(running: Running, name: str, version: str) -> list[str]:
     host = next(host for host in running.world.hosts if host.name == name)
     received = [f"{s.cluster.kubernetes_version} {s.upgrade.step if s.upgrade else ''}".strip() for s in host.specs]
     return list(dict.fromkeys(received[received.index(version) :]))
+
+
+@contextlib.asynccontextmanager
+async def with_both_bundles(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
+    """Start a coordinator and add the bundles of the old and the new version."""
+    monkeypatch.setattr("kubefort_coordinator.core.checks.host_health.SETTLED_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.core.phases.drain.POLL_INTERVAL_S", 0.02)
+    world, fakes = World(directory), Fakes()
+    world.patch = fakes.install
+    await world.start()
+    async with world.control() as stub:
+        for version in (OLD, NEW):
+            request = control_pb2.AddBundleRequest(directory=str(bundle(directory / version, version)))
+            await stub.AddBundle(request, timeout=LONG)
+    yield Running(world, fakes)
+    await world.close()

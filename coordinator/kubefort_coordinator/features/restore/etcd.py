@@ -110,7 +110,7 @@ def _require_connected(coordinator: Coordinator, hosts: tuple[str, ...]) -> None
     if disconnected:
         raise Refused(
             f"{', '.join(disconnected)} disconnected after the restore started; nothing was stopped",
-            "re-run `kfctl restore` to continue with the remaining hosts",
+            "power them on and re-run `kfctl restore`; to continue without them, also name them with --lost",
         )
 
 

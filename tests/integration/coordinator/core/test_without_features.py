@@ -50,6 +50,7 @@ async def test_the_core_bootstraps_joins_upgrades_and_resets_hosts(directory: Pa
         for name in reversed(ALL_HOSTS):
             state = await running.end((await running.start("reset", ResetArguments(name, force=name != "w-2"))).id)
             assert (state.status, state.error) == ("succeeded", "")
+            await world.host_named(name).stop()  # its retries would use up the connections of 127.0.0.1
         assert (world.coordinator.records.hosts(), world.coordinator.records.cluster()) == ([], None)
         with pytest.raises(grpc.aio.AioRpcError, match=r"choose from bootstrap, join, reset, upgrade\b"):
             await running.start("drain", NodeArguments("w-1"))

@@ -16,7 +16,7 @@ from kfctl.actions import backup, bundles, restore_cluster
 from kfctl.local import this_host
 from kfctl.main import cli
 from kubefort.model import document
-from kubefort.model.restore import RestorePlan, StoredState
+from kubefort.model.restore import PLAN, RestorePlan, StoredState
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import files, paths
@@ -33,8 +33,9 @@ def started(binaries: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """Fake a new host, and return the plans for which the coordinator was started."""
     plans: list[RestorePlan] = []
 
-    async def finish(plan: RestorePlan, *_: object) -> None:
+    async def finish(plan: RestorePlan, *_: object) -> bool:
         plans.append(plan)
+        return True
 
     async def address() -> str:
         return "192.0.2.9"
@@ -87,6 +88,17 @@ def test_a_second_run_continues_without_the_backup_or_a_question(started: list[R
     assert run().exit_code == 0
     assert started == [restores.plan(SOURCE)] * 2
     assert (run(source="/other").exit_code, run("--vip=192.0.2.7").exit_code, len(started)) == (1, 1, 2)
+
+
+def test_a_restore_that_has_ended_unseen_does_not_hide_a_later_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ended(plan: RestorePlan, *_: object) -> bool:
+        files.write(paths.COORDINATOR / PLAN, document.encode(replace(plan, finished=True)))
+        return False
+
+    assert run("--yes").exit_code == 0
+    monkeypatch.setattr(restore_cluster, "finish", ended)
+    result = run("--yes")
+    assert (result.exit_code, "systemctl start kubefort-coordinator" in result.stderr) == (1, True), result.output
 
 
 def test_the_secret_is_one_line_with_every_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from kfctl.actions.restore_decision import ControlPlane, Facts, Refusal, Request, Served, Unserved, decide, found
+from kubefort.model.operation import PhaseState
 
 from tests.support.kfctl.fake_coordinator import operation
 
@@ -31,6 +32,7 @@ UP: dict[str, Any] = {}
 OFF, REVOKED = {"agent": "disconnected"}, {"agent": "revoked"}
 CORRUPT, NO_DISK, STOPPED = {"etcd": "lost"}, {"etcd": "disk-missing"}, {"etcd": "none"}
 HEALTHY, ALONE = served(UP, UP, UP), no_quorum(UP, OFF, OFF)
+ON_CP2 = operation("failed", phases=(PhaseState("join-etcd", "Add cp2", host="cp2"),))
 THREE_OF_FIVE = ("cp3", "cp4", "cp5")
 
 CASES: dict[str, tuple[Facts, Request, str]] = {
@@ -71,18 +73,27 @@ CASES: dict[str, tuple[Facts, Request, str]] = {
     "a restore is running": (no_quorum(STOPPED, unfinished=operation("running")), Request(), "resume"),
     "a restore failed late": (served(UP, unfinished=operation("failed")), Request(), "resume"),
     "the same command again": (served(UP, unfinished=operation("failed")), Request(snapshot="good"), "restore-etcd"),
+    "a host died in a restore": (no_quorum(STOPPED, OFF, unfinished=ON_CP2), Request(lost=("cp2",)), "Aborted"),
+    "it goes on without it": (
+        no_quorum(STOPPED, OFF, unfinished=ON_CP2),
+        Request(lost=("cp2",), from_host="cp1"),
+        "restore-etcd cp1",
+    ),
     "a restore was aborted": (no_quorum(STOPPED, unfinished=operation("aborted")), Request(), "Aborted"),
     "unconfirmed": (served(UP, UP, REVOKED, unconfirmed=True), Request(), "confirm"),
     "unconfirmed, a host is off": (served(UP, UP, OFF, unconfirmed=True), Request(), "NotAnswering"),
     "unconfirmed, no quorum": (replace(ALONE, unconfirmed=True), Request(lost=GONE), "confirm"),
     "diverged": (replace(HEALTHY, diverged=("cp2", "w1")), Request(), "sync cp2"),
+    "diverged, in a script": (replace(HEALTHY, diverged=("cp2", "w1")), Request(yes=True), "nothing"),
     "one diverged host": (replace(HEALTHY, diverged=("cp2", "w1")), Request(sync="w1"), "sync w1"),
     "not diverged": (HEALTHY, Request(sync="w1"), "NotDiverged"),
     "a diverged survivor": (replace(ALONE, diverged=("cp1",)), Request(lost=GONE), "sync cp1"),
     "a diverged worker": (replace(ALONE, diverged=("w1",)), Request(lost=GONE), "restore-etcd cp1"),
     "no leader, hosts are off": (REPLICA, Request(), "NotAnswering"),
     "no leader, hosts are lost": (REPLICA, Request(BACKUP, GONE), "take-over"),
-    "no leader, all hosts answer": (replace(REPLICA, answering=NAMES), Request(), "take-over"),
+    "no leader, all hosts answer": (replace(REPLICA, answering=NAMES), Request(), "Repairable"),
+    "no leader, their data is lost": (replace(REPLICA, answering=NAMES), Request(lost=GONE), "take-over"),
+    "no leader, etcd is healthy": (replace(REPLICA, answering=NAMES, etcd_healthy=True), Request(), "take-over"),
     "no leader, unknown snapshot": (REPLICA, Request(lost=GONE, snapshot="bad"), "UnknownSnapshot"),
     "this coordinator is stopped": (replace(REPLICA, state="single"), Request(BACKUP, NAMES), "CoordinatorStopped"),
     "another one is stopped": (replace(SURVIVOR, answering=NAMES), Request(BACKUP), "CoordinatorStopped"),

@@ -24,6 +24,7 @@ from kubefort_coordinator.core.api import overview as overview_api
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.features.health import checker, cluster, hosts
+from kubefort_coordinator.features.health import overview as checked_overviews
 
 from tests.support.coordinator.running import Running
 
@@ -128,8 +129,8 @@ async def test_the_same_problem_on_many_hosts_is_one_finding_whatever_is_selecte
 async def test_a_host_stays_unreachable_however_long_the_check_takes(
     large: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(overview_api, "is_reachable", lambda _: asyncio.sleep(0, False))
-    monkeypatch.setattr(overview_api, "PROBE_MAX_AGE_S", 0.0)
+    monkeypatch.setattr(checked_overviews, "is_reachable", lambda _: asyncio.sleep(0, False))
+    monkeypatch.setattr(checked_overviews, "PROBE_MAX_AGE_S", 0.0)
     large.coordinator.sessions.disconnected("h-1")
     assert await large.found(thorough=True) == [("HostUnreachable", "error", 1)]
 

@@ -185,7 +185,7 @@ async def test_the_password_is_only_in_its_stored_file(
             with contextlib.suppress(psutil.Error):
                 processes.add(f"{child.cmdline()} {child.environ()}")
         await asyncio.sleep(0.01)
-    assert any("clients.bmc.child" in each for each in processes)
+    assert any("power.bmc.child" in each for each in processes)
     shown = (plan, view.of_cluster(coordinator), await events(running), await audit(world), await switching)
     found = {"processes": str(processes), "shown": document.encode(shown).decode(), "log": str(capfd.readouterr())}
     found |= {each.name: document.encode(each.specs).decode() for each in world.hosts}
