@@ -20,7 +20,6 @@ from kubefort.model.health import HostHealth, Reason
 from kubefort.model.overview import Overview
 from kubefort.model.status import CertificateState, Check, Condition, Facts, NodeStatus
 from kubefort_coordinator.core.agents.remote_checks import RemoteChecks
-from kubefort_coordinator.core.api import overview as overview_api
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.features.health import checker, cluster, hosts
@@ -227,7 +226,7 @@ async def test_a_long_list_arrives_in_pages_and_in_order(large: Fleet, monkeypat
 
     whole = listed(await large.client.checked_overview())
     assert (len(whole), whole[:3]) == (60, [("h-58", "NotReady"), ("h-40", "Unreachable"), ("h-0", "Ready")])
-    monkeypatch.setattr(overview_api, "PAGE_BYTES", 3000)
+    monkeypatch.setattr(checked_overviews, "PAGE_BYTES", 3000)
     assert listed(await large.client.checked_overview()) == whole
 
 
