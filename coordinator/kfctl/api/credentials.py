@@ -70,7 +70,7 @@ def with_coordinators(who: Operator, addresses: Sequence[str], path: Path) -> Op
     who = msgspec.structs.replace(who, address=",".join(addresses))
     with contextlib.suppress(OSError):
         save(path, who)
-    return who
+    return _through_loopback(who) if path == paths.OPERATOR_CONFIG else who
 
 
 def _through_loopback(who: Operator) -> Operator:
