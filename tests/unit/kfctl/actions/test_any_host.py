@@ -16,7 +16,7 @@ from kubefort.model.cluster import HostEntry
 from kubefort.model.etcd_status import EtcdMember
 from kubefort.model.spec import Node
 from kubefort.pki.identity import Identity
-from kubefort.system import files
+from kubefort.system import files, paths
 
 from tests.support.agent.specs import make_spec
 
@@ -53,6 +53,17 @@ def test_a_remote_operator_learns_the_other_coordinators(tmp_path: Path, known: 
     operator, file = credentials.Operator(known, Identity("", "", "")), tmp_path / "kfctl.json"
     assert credentials.with_coordinators(operator, ["a:1", "b:1"], file).address == (saved or known)
     assert (credentials.read(file).address if file.exists() else "") == saved
+
+
+def test_a_host_that_has_lost_its_address_stays_on_the_loopback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paths, "OPERATOR_CONFIG", tmp_path / "kfctl.json")
+    monkeypatch.setattr(paths, "SPEC", tmp_path / "spec.json")
+    files.write(paths.SPEC, '{"node": {"address": "203.0.113.1"}}')
+    operator = credentials.Operator("127.0.0.1:7444,203.0.113.2:7444", Identity("", "", ""))
+    listed = ["203.0.113.1:7444", "203.0.113.2:7444"]
+    assert credentials.with_coordinators(operator, listed, paths.OPERATOR_CONFIG) == operator
 
 
 @pytest.mark.parametrize(
