@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from typing import Literal
 
+from kubefort.model.fixes import Fix
 from kubefort.model.status import AgentReport, Check, Condition
 
 ADDONS_CHECK = "Addons"
@@ -209,6 +210,7 @@ class Problem(AgentReport, frozen=True):
     hosts: tuple[str, ...] = ()
     severity: Literal["error", "warning"] = "error"
     subject: str = ""
+    fixes: tuple[Fix, ...] = ()
 
     @property
     def host(self) -> str:
