@@ -1,0 +1,379 @@
+"""A simulated host: its disks, its processes, and an agent that makes them match the coordinator's spec."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import grpc.aio
+import msgspec
+from kubefort import __version__
+from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
+from kubefort.model import connectivity, document, reasons
+from kubefort.model.health import HostHealth
+from kubefort.model.routes import RouteTable, decode_update, updated
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import CertificateState, Condition, Facts, NodeStatus, Pending
+from kubefort.model.vip import HealthStatus
+from kubefort.pki.ca import key_id
+from kubefort.v1 import fleet_pb2 as wire
+from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
+from msgspec.structs import replace
+
+from tests.explore.etcd import Member, Raft
+from tests.explore.kubernetes import Kubelet
+from tests.support.vip.status import serving
+
+if TYPE_CHECKING:
+    from tests.explore.simulation import Simulation
+
+ETCD, API_SERVER, KUBELET = COMPONENTS = "etcd", "kube-apiserver", "kubelet"
+"""The simulated components, in start order."""
+BAD_VALUE = "never"
+"""A component exits if one of its extra flags has this value."""
+REPORT_S, RECONNECT_S, SILENCE_S, RESTART_S, BOOT_S = 10.0, 5.0, 15.0, 2.0, 20.0
+YEAR_S = 365 * 86400.0
+
+
+@dataclass(frozen=True)
+class Process:
+    """How a component is started. A change of any field restarts it. `release` is the version of its bundle."""
+
+    release: str
+    settings: object
+
+
+@dataclass(eq=False)
+class Host:
+    """A machine. Everything here survives its loss of power, except `running`.
+
+    Attributes:
+        certificate: The agent's client certificate, or "" if the host has not joined or was reset.
+        spec, applied: The newest spec, and the one that the host's files match.
+        installed: How the components are started. `logs` says why those that are not `running` exit.
+        member, token: The etcd data directory, and the membership that it belongs to.
+        lost: The machine can never start again.
+        broken: The components that exit until a person repairs them.
+        bad_releases: Component → the releases at which it exits.
+        heard: When the kubelet last reached an API server, as long as it does not now.
+    """
+
+    name: str
+    address: str
+    certificate: str = ""
+    up: bool = True
+    lost: bool = False
+    boots: int = 1
+    spec: NodeSpec | None = None
+    applied: NodeSpec | None = None
+    routes: RouteTable | None = None
+    certificates: tuple[CertificateState, ...] = ()
+    installed: dict[str, Process] = field(default_factory=dict)
+    running: dict[str, Process] = field(default_factory=dict)
+    logs: dict[str, str] = field(default_factory=dict)
+    member: Member | None = None
+    token: str = ""
+    broken: set[str] = field(default_factory=set)
+    bad_releases: dict[str, set[str]] = field(default_factory=dict)
+    is_registered: bool = False
+    heard: float | None = None
+
+    @property
+    def peer_url(self) -> str:
+        return f"https://{self.address}:2380"
+
+    @property
+    def boot_id(self) -> str:
+        return f"boot-{self.boots}"
+
+    @property
+    def serves_api(self) -> bool:
+        return API_SERVER in self.running and self.member is not None and self.member.serves
+
+    @property
+    def facts(self) -> Facts:
+        machine_id = f"machine-{self.address.rpartition('.')[2]}"
+        return Facts(self.name, machine_id, self.address, (self.address,), networks=("192.0.2.0/24",), time=time.time())
+
+    def kubelet(self, now: float) -> Kubelet:
+        version = self.running[KUBELET].release if KUBELET in self.running else ""
+        return Kubelet(version, self.boot_id, self.address, None if self.heard is None else now - self.heard)
+
+    def stop(self, component: str) -> None:
+        if self.running.pop(component, None) and component == ETCD and self.member:
+            self.member.stop()
+
+
+class Agent:
+    """The agent and the supervisors of one host, for as long as it has power."""
+
+    def __init__(self, simulation: Simulation, host: Host) -> None:
+        self._simulation, self._host, self._loop = simulation, host, simulation.loop
+        self._outbox: asyncio.Queue[Any] | None = None
+        self._wake = asyncio.Event()
+        self._reported: NodeStatus | None = None
+        self._restarting: set[str] = set()
+        self._vip: tuple[object, dict[str, object]] = None, {}
+        self.tasks = [self._loop.create_task(self._connect()), self._loop.create_task(self._reconcile())]
+        for task in self.tasks:
+            task.add_done_callback(lambda done: done.cancelled() or done.result())  # the loop keeps the exception
+        self._start()
+
+    def cut(self, *, cleanly: bool) -> None:
+        """Stop everything. Unless that is done `cleanly`, the coordinator notices only the silence."""
+        self._outbox = None
+        for component in COMPONENTS:
+            self._host.stop(component)
+        self.tasks[1].cancel()
+        self._loop.call_later(0.0 if cleanly else SILENCE_S, self.tasks[0].cancel)
+
+    # The connection
+
+    async def _connect(self) -> None:
+        host = self._host
+        while host.certificate and not self.tasks[1].done():
+            stub = FleetServiceStub(self._simulation.channel(host.address, host.certificate))
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                async with contextlib.aclosing(stub.Connect(self._messages())) as answers:  # type: ignore[arg-type,type-var]
+                    async for answer in answers:
+                        if self._outbox is not None:
+                            await self._handle(stub, answer)
+            self._outbox = None
+            await asyncio.sleep(RECONNECT_S)
+
+    async def _messages(self) -> AsyncIterator[Any]:
+        host, outbox = self._host, asyncio.Queue[Any]()
+        self._outbox, self._reported = outbox, None
+        held = host.routes or RouteTable(0, "")
+        hello = wire.Hello(version=__version__, protocol=1, time=time.time(), machine_id=host.facts.machine_id)
+        hello.routes.CopyFrom(wire.HeldRoutes(version=held.version, digest=held.digest))
+        if host.spec:
+            hello.generation, hello.term, hello.spec = host.spec.generation, host.spec.term, document.encode(host.spec)
+        yield wire.ConnectRequest(hello=hello)
+        self.report()
+        while True:
+            yield await outbox.get()
+
+    async def _handle(self, stub: Any, answer: Any) -> None:
+        host, kind = self._host, answer.WhichOneof("message")
+        if kind == "spec":
+            host.spec = document.decode(answer.spec, NodeSpec, "spec")
+            self._wake.set()
+        elif kind == "routes" and self._outbox is not None:
+            host.routes = updated(host.routes, decode_update(answer.routes))
+            self._outbox.put_nowait(wire.ConnectRequest(routes_applied=host.routes.version))
+        elif kind == "checks":
+            await stub.ReportChecks(wire.ReportChecksRequest(id=answer.checks.id, checks=b"[]"))
+        elif kind == "health" and answer.health.connectivity:
+            found = document.encode(connectivity.Answer(connectivity.HOST_PORTS[0], ()))
+            await stub.ReportHealth(wire.ReportHealthRequest(id=answer.health.id, connectivity=found))
+        elif kind == "health":
+            found = document.encode(HostHealth(self._conditions(), self._vip_status()))
+            await stub.ReportHealth(wire.ReportHealthRequest(id=answer.health.id, health=found))
+        elif kind == "probe":
+            life = "alive" if self._simulation.at(answer.probe.address) else "gone"
+            await stub.ReportProbe(wire.ReportProbeRequest(id=answer.probe.id, life=life, detail=life))
+        elif kind == "hold":
+            self._loop.create_task(_hold(stub, answer.hold.id))
+
+    def report(self, *, always: bool = False) -> None:
+        """Send the status if it has changed."""
+        host, spec = self._host, self._host.spec
+        if self._outbox is None or spec is None:
+            return
+        converged = not self._restarting and _same(spec, host.applied)
+        reason = reasons.OUT_OF_SYNC if self._is_paused else reasons.APPLYING
+        status = NodeStatus(
+            spec.generation,
+            converged,
+            replace(host.facts, time=0.0),
+            self._conditions(),
+            () if converged else (Pending("simulated", reason, "the host differs from its spec"),),
+            preflight=(),
+            version=__version__,
+            vip=self._vip_status(),
+            certificates=host.certificates,
+            boot_id=host.boot_id,
+            reboot_required=(),
+            restore_check=host.applied.restore_check.token if self._can_restore() and host.applied and host.applied.restore_check else "",
+            checks=(),
+        )  # fmt: skip
+        if spec.restore_check and converged and not status.restore_check:
+            failure = Pending("restore-check", reasons.RESTORE_CHECK_FAILED, "the host has no usable etcd data")
+            status = replace(status, converged=False, pending=(failure,))
+        if always or status != self._reported:
+            self._reported = status
+            self._outbox.put_nowait(wire.ConnectRequest(status=document.encode(replace(status, facts=host.facts))))
+
+    def _can_restore(self) -> bool:
+        check, member = self._host.applied.restore_check if self._host.applied else None, self._host.member
+        return check is not None and (check.snapshot is not None or (member is not None and not member.corrupt))
+
+    def _conditions(self) -> tuple[Condition, ...]:
+        host, found = self._host, [Condition("containerd", True)]
+        for name in host.installed:
+            if name in host.logs:  # a supervisor restarts it every few seconds
+                log = host.logs[name]
+                found.append(Condition(name, False, "not running", log=(log,), restarts=int(self._loop.now / 10)))
+            elif name not in host.running:
+                found.append(Condition(name, False, "starting"))
+            else:
+                ok = name == KUBELET or (host.member is not None and host.member.serves)
+                found.append(Condition(name, ok, "" if ok else "etcd has no leader"))
+        return tuple(found)
+
+    def _vip_status(self) -> dict[str, object]:
+        host, spec = self._host, self._host.applied
+        if spec is None or not spec.vips or not spec.reaches("node"):
+            return {}
+        holder = self._simulation.vip_holder is host
+        if self._vip[0] != (key := (spec.vips, spec.vip_keys, spec.vip_send_key, holder, host.serves_api)):
+            ids = tuple(each.id for each in spec.vip_keys)
+            status = replace(
+                serving(spec, holder=holder),
+                auth_key_ids=ids,
+                auth_send_key_id=spec.vip_send_key or ids[-1],
+                health=HealthStatus(healthy=host.serves_api, reason="HTTP 200" if host.serves_api else "HTTP 500"),
+            )
+            self._vip = key, msgspec.to_builtins(status)
+        return self._vip[1]
+
+    # Reconciliation
+
+    @property
+    def _is_paused(self) -> bool:
+        return self._host.spec is not None and self._host.spec.paused_until > self._loop.now
+
+    async def _reconcile(self) -> None:
+        host = self._host
+        while True:
+            if host.spec and not self._is_paused and not _same(host.spec, host.applied):
+                await self._apply(host.spec)
+                continue
+            if host.logs:
+                self._start()
+            self.report(always=True)
+            timer = self._loop.call_later(REPORT_S, self._wake.set)
+            await self._wake.wait()
+            self._wake.clear()
+            timer.cancel()
+
+    async def _apply(self, spec: NodeSpec) -> None:
+        host, simulation, wanted = self._host, self._simulation, self._processes(spec)
+        if changed := {name for name in COMPONENTS if host.installed.get(name) != wanted.get(name)}:
+            self._loop.active_at = self._loop.now
+            simulation.promises.before_restart(host, spec, changed, wanted)
+            for name in changed:
+                host.stop(name)
+                host.logs.pop(name, None)
+            self._restarting = changed
+        self._renew_certificates(spec)
+        host.installed, host.applied = wanted, spec
+        if spec.etcd is not None and spec.etcd.token != host.token:
+            self._replace_etcd_data(spec)
+        if spec.stage == "absent":
+            simulation.promises.before_reset(host)
+            host.member, host.token, host.certificates = None, "", ()
+        simulation.changed()
+        if changed:
+            await asyncio.sleep(RESTART_S)
+            self._restarting = set()
+            self._start()
+        if spec.reboot and spec.reboot.action == "reboot" and spec.reboot.boot_id == host.boot_id:
+            simulation.promises.before_reboot(host)
+            simulation.power_off(host, cleanly=True)
+            boots = host.boots
+            self._loop.call_later(BOOT_S, lambda: host.boots == boots and simulation.power_on(host))
+            await asyncio.Event().wait()
+
+    def _processes(self, spec: NodeSpec) -> dict[str, Process]:
+        running = spec.running
+        has = {
+            ETCD: spec.etcd is not None and spec.reaches("etcd"),
+            API_SERVER: spec.serves_api,
+            KUBELET: spec.reaches("etcd" if spec.is_control_plane else "node"),
+        }
+        own = {ETCD: spec.etcd and spec.etcd.token, API_SERVER: None, KUBELET: running.cluster.kubelet}
+        digests = {each.name: each.sha256 for each in running.artifacts}
+        return {
+            name: Process(
+                self._simulation.releases[digests[name]],
+                (running.cluster.component(name), spec.restarts.get(name), own[name]),
+            )
+            for name in COMPONENTS
+            if has[name]
+        }
+
+    def _renew_certificates(self, spec: NodeSpec) -> None:
+        def inputs(of: NodeSpec | None) -> object:
+            return of and (of.reaches("etcd"), of.secrets, of.rotating_keys, of.key_versions, of.renew_before)
+
+        coordinator, now = self._simulation.coordinator, self._loop.now
+        if spec.reaches("etcd") and inputs(spec) != inputs(self._host.applied) and coordinator.records.host(spec.node.name):  # fmt: skip
+            found = [
+                CertificateState(name, CA_COMMON_NAMES[name], key_id(signer.certificate), now, now + YEAR_S)
+                for name in CA_FILES
+                if (signer := coordinator.credentials.ca(name, spec.node.name))
+            ]
+            if "kubernetes" in spec.rotating_keys:
+                found.append(replace(found[0], name="ca (2)", bundled_with="ca"))
+            self._host.certificates = (*found,)
+
+    def _replace_etcd_data(self, spec: NodeSpec) -> None:
+        """Set the data of another membership aside, and restore the first member of a new cluster."""
+        host, snapshots = self._host, self._simulation.snapshots
+        assert spec.etcd is not None
+        old, host.member, host.token = host.member, None, spec.etcd.token
+        if source := spec.etcd.restore:
+            data = snapshots[source.snapshot.sha256] if source.snapshot else old and old.stale
+            assert data is not None
+            raft = Raft(snapshots, data.copy())
+            raft.data.revision += 10**9 + source.behind
+            host.member = raft.add(host.peer_url)
+
+    def _start(self) -> None:
+        """Start the components that do not run. Each one that exits leaves a log line."""
+        host = self._host
+        before = {**host.logs}
+        for name, process in host.installed.items():
+            if name in host.running or name in self._restarting:
+                continue
+            if log := self._exit_of(name, process):
+                host.logs[name] = log
+                continue
+            host.logs.pop(name, None)
+            host.running[name], before[name] = process, "started"
+            host.is_registered &= name != KUBELET
+        if before != host.logs:
+            self._loop.active_at = self._loop.now
+            self._simulation.changed()
+
+    def _exit_of(self, name: str, process: Process) -> str:
+        host = self._host
+        assert host.applied is not None
+        if name in host.broken or process.release in host.bad_releases.get(name, ()):
+            return f"{name}: segmentation violation"
+        if BAD_VALUE in host.applied.running.cluster.component(name).extra_args.values():
+            return f'Error: invalid argument "{BAD_VALUE}" for "--event-ttl" flag'
+        if name != ETCD:
+            return ""
+        assert host.applied.etcd is not None
+        host.member = host.member or self._simulation.new_member(host, host.applied.etcd)
+        if host.member is None:
+            return '{"level":"fatal","msg":"discovery failed","error":"cannot fetch cluster info from peer urls"}'
+        return host.member.start(host.name, self._simulation.etcd_versions[process.release])
+
+
+def _same(spec: NodeSpec, applied: NodeSpec | None) -> bool:
+    if spec is applied or applied is None:
+        return spec is applied
+    return spec == replace(applied, generation=spec.generation, paused_until=spec.paused_until)
+
+
+async def _hold(stub: Any, id: str) -> None:
+    with contextlib.suppress(grpc.aio.AioRpcError):
+        await stub.Holding(wire.HoldingRequest(id=id))

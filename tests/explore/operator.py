@@ -1,0 +1,126 @@
+"""An operator who does only what `kfctl doctor -o json` says, from the top, until it has nothing more to say."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import msgspec
+from kubefort.model.fixes import Fix
+from kubefort.model.health import Problem, Reason
+
+from tests.explore import steps
+from tests.explore.host import COMPONENTS, ETCD
+from tests.explore.promises import Violation
+from tests.explore.simulation import Simulation
+
+MAX_FIXES = 30
+ADVICE = {
+    *(Reason.BACKUP_MISSING, Reason.SINGLE_COORDINATOR, Reason.KUBERNETES_OUTDATED, Reason.EVEN_CONTROL_PLANE_COUNT),
+    *(Reason.DNS_ON_ONE_HOST, Reason.WORKLOAD_ON_ONE_HOST, Reason.NO_SCHEDULABLE_NODE),
+}
+"""Lasting risks of a cluster that works. The operator accepts them."""
+
+
+@dataclass
+class Operator:
+    """Tries each fix once, and again after a repair has changed the situation. `log` is what was said and done."""
+
+    simulation: Simulation
+    log: list[str] = field(default_factory=list)
+    _tried: set[object] = field(default_factory=set)
+
+    def recover(self) -> None:
+        """Raise Violation unless the fixes lead to a healthy cluster, and keep the promises on the way."""
+        simulation, patience = self.simulation, 2
+        for _ in range(MAX_FIXES):
+            steps.take(simulation, "settle")
+            findings = self.doctor()
+            if not findings and not any(simulation.promises.unhealthy()):
+                return
+            if not findings and simulation.is_busy and patience:  # it may wait for its maintenance window
+                self.log.append("waits until the operations have ended")
+                simulation.loop.run_for(86400.0, lambda: not simulation.is_busy)
+                patience -= 1
+            elif not any(self._try(finding, fix) for finding in findings for fix in finding.fixes):
+                if not patience:
+                    break
+                self.log.append("waits for an hour, and starts again")
+                simulation.loop.run_for(3600.0)
+                self._tried.clear()
+                patience = 0
+        said = "; ".join(f"{each.reason}: {each.message} ({each.detail})" for each in findings) or "nothing"
+        raise Violation("dead end", f"doctor says {said}\nin truth: {', '.join(simulation.promises.unhealthy())}")
+
+    def doctor(self) -> list[Problem]:
+        """Return the findings to act on, errors first."""
+        found = msgspec.json.decode(self.simulation.kfctl("doctor").stdout, type=list[Problem])
+        for finding in found:
+            first = next((each for each in finding.fixes if each.kind != "inspect"), None)
+            if first and first.destructive and not self._is_lost(first):
+                raise Violation("harmful advice", f"nothing is lost, but {finding.reason} first advises: {first}")
+        return sorted((each for each in found if each.reason not in ADVICE), key=lambda each: each.severity != "error")
+
+    def _is_lost(self, fix: Fix) -> bool:
+        """Return whether what a destructive fix gives up is gone anyway."""
+        members = self.simulation.members
+        if fix.arguments[1:3] == ("node", "remove"):
+            return any(each.name == fix.arguments[3] and each.lost for each in members)
+        holders = [each for each in members if each.member is not None and each.member in each.member.raft.members]
+        intact = [each for each in holders if each.member and not each.lost and not each.member.corrupt]
+        if fix.arguments[1:3] == ("etcd", "rebuild"):
+            return all(each.name != fix.arguments[3] for each in intact)
+        can_recover = any(
+            2 * sum(other.member in each.member.raft.voters for other in intact) > len(each.member.raft.voters)
+            for each in intact
+            if each.member and each.spec and each.spec.etcd
+        )
+        return not can_recover and not ("--snapshot" in fix.arguments and intact and not self.simulation.promises.may_lose_data)
+
+    def _try(self, finding: Problem, fix: Fix) -> bool:
+        """Follow a fix, and return whether that has done something."""
+        key = re.sub(r"-\d+$", "", " ".join(fix.arguments)), fix.host, fix.kind, finding.reason
+        if fix.kind in ("inspect", "by-hand"):
+            done = [*self._repair(finding, fix)]
+        elif fix.kind == "wait" or key in self._tried or (fix.destructive and not self._is_lost(fix)):
+            return False
+        else:
+            self._tried.add(key)
+            done = [*self._run(fix)]
+        if done and (fix.kind != "run" or fix.destructive):
+            self._tried.clear()
+        self.log += (f"{finding.reason}: {each}" for each in done)
+        return bool(done)
+
+    def _run(self, fix: Fix) -> Iterator[str]:
+        simulation, line = self.simulation, shlex.join(fix.arguments)
+        if fix.kind == "power-on":
+            line = f"return {fix.host}"
+        elif fix.arguments[:3] == ("kfctl", "token", "create"):
+            line = f"join new{len(simulation.hosts)} {fix.arguments[-1].rpartition('=')[2]}"
+        elif fix.arguments[:3] == ("kubectl", "delete", "node") and (api := simulation.kubernetes):
+            api.remove("nodes", fix.arguments[3])
+            yield line
+        if line.startswith(("kfctl ", "return ", "join ")):
+            if steps.take(simulation, line):
+                yield line
+            else:
+                self.log.append(f"no effect: {line}" + f": {simulation.output[-300:]!r}" * (fix.kind == "run"))
+
+    def _repair(self, finding: Problem, fix: Fix) -> Iterator[str]:
+        """Repair by hand what the finding names. A person can do nothing about a fault that doctor does not name."""
+        simulation = self.simulation
+        words = {*re.findall(r"[\w-]+", f"{finding.message} {finding.detail} {fix}"), *finding.hosts, finding.subject}
+        for host in (each for each in simulation.hosts if each.name in words and each.up):
+            for component in (each for each in COMPONENTS if each in words):
+                if component in host.broken or (component != ETCD and component in host.bad_releases):
+                    host.broken.discard(component)
+                    host.bad_releases = {k: v for k, v in host.bad_releases.items() if k != component or k == ETCD}
+                    simulation.loop.active_at = simulation.loop.now
+                    yield f"repairs {component} on {host.name}"
+        api = simulation.kubernetes
+        if api and api.get("poddisruptionbudgets", "web", "default") and any(each.startswith("web") for each in words):
+            api.remove("poddisruptionbudgets", "web", "default")
+            yield "relaxes the budget of web"

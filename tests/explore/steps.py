@@ -1,0 +1,130 @@
+"""The steps of a sequence. Each is one line, so that a sequence can be read, and pasted into a test.
+
+kfctl ARGUMENT...         run the command, without waiting for its operation; NEWEST stands for the newest snapshot
+apply JSON                apply a cluster.yaml with these settings
+join NAME ROLE            join a new host
+die HOST                  cut its power; `return HOST` powers it on
+lose HOST                 cut its power for good
+break COMPONENT HOST      the component exits until a person repairs it
+break-new COMPONENT HOST  the same, but only at the versions that the host has not installed; etcd cannot be repaired
+corrupt HOST              destroy its etcd data
+block-drain               give the application a budget that allows no disruption
+crash-leader              kill the coordinator, and start it again
+days N                    let this many days pass
+phases N                  let operations finish this many phases
+settle                    let time pass until nothing more happens
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import grpc.aio
+from kubefort_coordinator.features.backups import snapshots
+
+from tests.explore.host import ETCD
+from tests.explore.simulation import Simulation
+
+BUDGET = {
+    "apiVersion": "policy/v1",
+    "kind": "PodDisruptionBudget",
+    "metadata": {"name": "web", "namespace": "default"},
+    "spec": {"maxUnavailable": 0, "selector": {"matchLabels": {"app": "web"}}},
+}
+
+
+def take(simulation: Simulation, line: str) -> bool:
+    """Take one step, and check the promises. Return whether the step was accepted, or had an effect."""
+    done = _take(simulation, line)
+    simulation.loop.run_for(0.0)
+    simulation.promises.check()
+    return done
+
+
+def _take(simulation: Simulation, line: str) -> bool:
+    word, _, rest = line.partition(" ")
+    match word, *([] if word == "apply" else shlex.split(rest)):
+        case "kfctl", *arguments:
+            return kfctl(simulation, *arguments)
+        case ("apply",):
+            file = simulation.directory / "cluster.yaml"
+            file.write_text(json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **json.loads(rest)}))
+            return kfctl(simulation, "apply", "-f", str(file))
+        case "join", name, role:
+            return join(simulation, name, simulation.kfctl("token", "create", f"--role={role}").stdout)
+        case "block-drain",:
+            return (api := simulation.kubernetes) is not None and bool(api.put("poddisruptionbudgets", BUDGET))
+        case "crash-leader",:
+            simulation.crash_coordinator()
+        case "days", count:
+            for _ in range(4 * int(count)):
+                simulation.loop.run_for(6 * 3600.0)
+                simulation.promises.check()
+        case "phases", count:
+            simulation.settle(int(count))
+        case "settle",:
+            simulation.settle()
+        case fault, *component, name if any(each.name == name for each in simulation.hosts):
+            return _on_host(simulation, fault, "".join(component), name)
+        case _:
+            return False  # a shortened sequence may name a host that never joined
+    return True
+
+
+def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> bool:
+    host = simulation.host(name)
+    was_up, simulation.loop.active_at = host.up, simulation.loop.now
+    simulation.changed()
+    match fault:
+        case "die" | "lose":
+            simulation.power_off(host)
+            host.lost |= fault == "lose"
+            return was_up or host.lost
+        case "return":
+            simulation.power_on(host)
+            return host.up != was_up
+        case "break-new" if component in host.installed:
+            current = host.installed[component].release
+            host.bad_releases[component] = {each for each in simulation.etcd_versions if each > current}
+        case "break" if component in host.installed:
+            host.broken.add(component)
+            host.stop(component)
+            host.logs[component] = f"{component}: segmentation violation"
+        case "corrupt" if host.member is not None:
+            host.member.corrupt = True
+            host.stop(ETCD)
+            host.logs |= {ETCD: host.member.start(name, "")} if ETCD in host.installed else {}
+        case "break" | "break-new" | "corrupt":
+            return False
+        case _:
+            raise ValueError(f"unknown step {fault}")
+    return True
+
+
+def kfctl(simulation: Simulation, *arguments: str) -> bool:
+    """Run a command. Return whether it has succeeded, or has started or resumed an operation."""
+    promises = simulation.promises
+    if "NEWEST" in arguments:
+        newest = max(snapshots.usable(simulation.coordinator), key=lambda each: each.created).name
+        arguments = tuple(newest if each == "NEWEST" else each for each in arguments)
+    if arguments[:2] == ("node", "remove"):
+        promises.removable.add(arguments[2])
+    before = {(each.id, each.status) for each in simulation.operations}
+    could_lose, promises.may_lose_data = promises.may_lose_data, promises.may_lose_data or arguments[0] == "restore"
+    result = simulation.kfctl(*arguments)
+    assert result.exit_code != 2, f"invalid command {shlex.join(arguments)}: {result.output}"
+    simulation.output = result.output
+    after = [each for each in simulation.operations if (each.id, each.status) not in before]
+    promises.may_lose_data = could_lose or any(each.kind == "etcd-restore" for each in after)
+    return result.exit_code == 0 or any(each.requested_by != "scheduler" for each in after)
+
+
+def join(simulation: Simulation, name: str, printed: str) -> bool:
+    """Join a new host with what `kfctl token create` has printed."""
+    try:
+        simulation.join(name, json.loads(printed)["token"])
+    except grpc.aio.AioRpcError as error:
+        simulation.output = str(error.details())
+        return False
+    return True
