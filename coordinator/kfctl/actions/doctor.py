@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import shlex
 import time
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from kubefort.diagnosis.cluster import findings
 from kubefort.diagnosis.hosts import unhealthy
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model import document
+from kubefort.model import document, fixes
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S, clock_ahead
 from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.health import ClusterHealth, Problem, Reason
@@ -50,7 +51,8 @@ async def examine(
                 *_own_clock(overview, asked, time.time()),
             ]
             if not await client.bundles():
-                found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", "kfctl bundle add DIR"))
+                add = fixes.by_hand("", "kfctl", "bundle", "add", "DIR")
+                found.append(Problem(Reason.NO_BUNDLE, "the coordinator has no bundle", "", (add,)))
     except KubefortError as error:
         found = await _without_coordinator(error)
         has_quorum = not any(each.reason == Reason.ETCD_QUORUM_LOST for each in found)
@@ -89,8 +91,8 @@ def _own_clock(overview: Overview, asked: float, answered: float) -> list[Proble
     if abs(ahead) <= MAX_CLOCK_SKEW_S or not any(abs(clock_ahead(host)) <= MAX_CLOCK_SKEW_S for host in timed):
         return []
     what = f"the cluster's clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} this machine's"
-    command = "timedatectl    # here and on the control-plane hosts; correct the clock that is wrong"
-    return [Problem(Reason.CLOCK_SKEW, what, "", command, severity="warning")]
+    todo = (fixes.by_hand("here and on the control-plane hosts; correct the clock that is wrong", "timedatectl"),)
+    return [Problem(Reason.CLOCK_SKEW, what, "", todo, severity="warning")]
 
 
 async def _components(*, has_quorum: bool = True) -> list[Problem]:
@@ -117,24 +119,25 @@ async def _without_coordinator(error: KubefortError) -> list[Problem]:
     down = await hosts_down()
     if down is not None and down.detail:
         return [down]
-    why, command = [await _why_not_leading()], error.hint
+    why = [await _why_not_leading()]
+    todo = fixes.hinted(error.hint) or (fixes.by_hand("on the coordinator's host", "systemctl", "status", _UNITS[0]),)
     if is_replica() and isinstance(error, Unavailable):
         found = await etcd_members()
         if quorum := lost_quorum(found):
             return [*filter(None, [down]), quorum]
         members = [each for each in found if not each.healthy]
         why += (f"etcd on {each.name}: {each.problem}" for each in members)
-        command = (
-            f"kfctl doctor    # again after an election, in {ELECTION_S:.0f} s; then on the other control-plane hosts"
-        )
+        again = f"check again after an election, in {ELECTION_S:.0f} s; then on the other control-plane hosts"
+        todo = (fixes.wait(again),)
         if not members:
-            command += '\nif etcd has older data, follow "Recover when etcd has unexpected data" in the documentation'
+            page = '"Recover when etcd has unexpected data" in the documentation'
+            todo += (fixes.by_hand(f"if etcd has older data, follow {page}"),)
         elif down is None:
-            command += (
-                "\nkfctl etcd defrag    # if a member has the alarm NOSPACE"
-                "\nkfctl restore --dry-run    # only if members have lost their data"
+            todo += (
+                fixes.kfctl("etcd", "defrag", when="if a member has the alarm NOSPACE"),
+                fixes.inspect("kfctl", "restore", "--dry-run", shows="only if members have lost their data"),
             )
-    unavailable = Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "; ".join(filter(None, why)), command)
+    unavailable = Problem(Reason.COORDINATOR_UNAVAILABLE, error.message, "; ".join(filter(None, why)), todo)
     return [*filter(None, [down]), unavailable]
 
 
@@ -153,11 +156,13 @@ async def _own_address() -> list[Problem]:
     """Report that this host no longer has its address, which may be why the coordinator is unavailable."""
     if not (old := await lost_address()):
         return []
-    command = (
-        "kfctl address relocate    # on the coordinator's host, if all hosts were moved to another network\n"
-        "kfctl address reconnect ADDRESS    # on each other host, with the coordinator's address"
+    todo = (
+        fixes.by_hand(
+            "on the coordinator's host, if all hosts were moved to another network", "kfctl", "address", "relocate"
+        ),
+        fixes.by_hand("on each other host, with the coordinator's address", "kfctl", "address", "reconnect", "ADDRESS"),
     )
-    return [Problem(Reason.ADDRESS_LOST, f"this host no longer has its address {old}", "", command)]
+    return [Problem(Reason.ADDRESS_LOST, f"this host no longer has its address {old}", "", todo)]
 
 
 async def _services() -> list[Problem]:
@@ -172,7 +177,9 @@ async def _services() -> list[Problem]:
         wanted = state.get("UnitFileState") == "enabled" and state.get("ConditionResult") != "no"
         if wanted and state.get("ActiveState") not in ("active", "activating"):
             what, why = f"{unit} is not running on this host", f"the unit is {state.get('ActiveState')}"
-            found.append(Problem(Reason.UNIT_NOT_RUNNING, what, why, f"journalctl -u {unit} -n 50", subject=unit))
+            host = spec.node.name if (spec := stored_spec()) else ""
+            todo = (fixes.journal(unit, host), fixes.run("systemctl", "start", unit, host=host))
+            found.append(Problem(Reason.UNIT_NOT_RUNNING, what, why, todo, subject=unit))
     return found
 
 
@@ -181,7 +188,7 @@ def _host_certificate() -> list[Problem]:
     try:
         check_valid(Identity.load(paths.IDENTITY))
     except Refused as error:
-        return [Problem(Reason.IDENTITY_INVALID, error.message, "", error.hint)]
+        return [Problem(Reason.IDENTITY_INVALID, error.message, "", (fixes.by_hand(error.hint),))]
     except (KubefortError, OSError):
         return []  # not a member, or not root
     return []
@@ -197,5 +204,6 @@ def _operator_certificate(config: Path) -> list[Problem]:
     if not datetime.timedelta() < remaining <= datetime.timedelta(days=14):
         return []
     what, why = "the operator certificate expires soon", f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
-    command = f"as root on a host that runs a coordinator: rm {config} && kfctl init"
-    return [Problem(Reason.OPERATOR_CERTIFICATE_EXPIRING, what, why, command, severity="warning")]
+    line = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
+    todo = (fixes.by_hand("as root on a host that runs a coordinator", *line, destructive=True),)
+    return [Problem(Reason.OPERATOR_CERTIFICATE_EXPIRING, what, why, todo, severity="warning")]

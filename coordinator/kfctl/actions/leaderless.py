@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
-from kubefort.diagnosis.cluster import power_on_hint
+from kubefort.diagnosis.cluster import for_quorum_away, power_on
 from kubefort.errors import KubefortError, Refused, Unavailable
-from kubefort.model import coordinators, document
+from kubefort.model import coordinators, document, fixes
 from kubefort.model.etcd_operation import DefragmentEtcdArguments
 from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.fleet import DISCONNECTED, NO_HOSTS, HostQuery
@@ -84,8 +84,17 @@ def lost_quorum(members: Sequence[EtcdMember]) -> Problem | None:
         Reason.ETCD_QUORUM_LOST,
         f"etcd has no quorum: {running} of {len(voters)} members running, {needed} required",
         "until it has, the API is unavailable and no coordinator leads",
-        f"kfctl doctor    # on {' and '.join(each.name for each in silent)}, to see why etcd does not respond there\n"
-        'only if their data is lost, follow "Restore a cluster" in the documentation',
+        (
+            *(
+                fixes.inspect(
+                    "kfctl", "doctor", shows="shows why etcd does not respond there", host=each.host or each.name
+                )
+                for each in silent
+            ),
+            fixes.by_hand(
+                'only if their data is lost, follow "Restore a cluster" in the documentation', destructive=True
+            ),
+        ),
         tuple(each.host for each in silent if each.host),
     )
 
@@ -100,9 +109,9 @@ async def hosts_down() -> Problem | None:
     count, needed = len(others) + 1, (len(others) + 1) // 2 + 1
     what = f"{len(down)} of {count} control-plane hosts are down, or cut off from this one: {', '.join(down)}"
     if count - len(down) >= needed:
-        return Problem(Reason.HOST_UNREACHABLE, what, "", f"power on {' and '.join(down)}, or repair the network", down)
+        return Problem(Reason.HOST_UNREACHABLE, what, "", power_on(down), down)
     why = f"etcd needs {needed} members; until then, the API is unavailable and no coordinator leads"
-    return Problem(Reason.HOST_UNREACHABLE, what, why, power_on_hint(down), down)
+    return Problem(Reason.HOST_UNREACHABLE, what, why, for_quorum_away(down), down)
 
 
 async def defragment(config: Path, timeout: float, dry_run: bool, output: Output) -> None:

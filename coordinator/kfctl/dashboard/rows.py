@@ -89,7 +89,7 @@ def findings(found: Iterable[Problem]) -> list[Data]:
         while key in rows:
             key += "+"
         hosts = {"host": each.host, "hosts": each.hosts[:MAX_NAMES], "hostsTotal": len(each.hosts)}
-        rows[key] = {"key": key, **asdict(each), **hosts}
+        rows[key] = {"key": key, **asdict(each), **hosts, "fixes": with_defaults(each.fixes), "command": each.command}
     return list(rows.values())
 
 

@@ -4,54 +4,56 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import sqlite3
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from kubefort.model import fixes
+from kubefort.model.fixes import Fix
 from kubefort.model.health import Problem, Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files, paths
 
 _STOP = "systemctl stop kubefort-coordinator"
-_MOVE = "mv --backup=numbered -T {0} {0}.damaged"
 _RANDOM_KEY_BYTES = 32
 
 
 def problems(spec: NodeSpec | None, host: str) -> Iterator[Problem]:
     """Yield one finding for each fix, in the order in which to apply them. `spec` is the one stored on this host."""
+    here, move = spec.node.name if spec else "", f"{_STOP} && {_move(paths.COORDINATOR)}"
     if damaged := [*_coordinator_keys(spec), *([paths.DATABASE] if _has_lost_data(paths.DATABASE, spec) else [])]:
-        yield _problem(
-            damaged,
-            "the coordinator's keys and database cannot be rebuilt; if you have an intact copy of a key, put it back",
-            f"{_STOP} && {_MOVE.format(paths.COORDINATOR)}",
-            "kfctl restore BACKUP --bundle DIR",
-        )
+        why = "the coordinator's keys and database cannot be rebuilt; if you have an intact copy of a key, put it back"
+        restore = fixes.script(f"{move} && kfctl restore BACKUP --bundle DIR")
+        yield _problem(damaged, why, fixes.by_hand("", *restore, host=here, destructive=True))
     if _has_lost_data(paths.REPLICA, None):
         why = "the coordinator gets a new copy of its state from etcd"
-        move = f"{_STOP} && {_MOVE.format(paths.COORDINATOR)}"
-        yield _problem([paths.REPLICA], why, move, "systemctl start kubefort-coordinator")
+        yield _problem([paths.REPLICA], why, _steps(here, move, "systemctl start kubefort-coordinator"))
     if (damaged := _torn([paths.OPERATOR_CONFIG])) and os.path.exists(paths.DATABASE):
-        yield _problem(damaged, "the file holds your credentials", f"rm {paths.OPERATOR_CONFIG} && kfctl init")
+        fix = _steps(here, f"rm {paths.OPERATOR_CONFIG}", "kfctl init")
+        yield _problem(damaged, "the file holds your credentials", fix)
     records = (paths.LEDGER, *sorted(paths.EDITS.glob("*.json")))
     if damaged := [path for path in _torn(records) if _torn([files.copy_of(path)]) or not files.copy_of(path).exists()]:
         yield _problem(
             damaged,
             "without the record of what the agent has changed, a reset or another run mode leaves those changes behind",
-            *(_MOVE.format(path) for path in damaged),
-            "systemctl restart kubefort-agent",
+            _steps(here, *map(_move, damaged), "systemctl restart kubefort-agent"),
         )
     if damaged := _torn(paths.IDENTITY / name for name in ("ca.crt", "tls.crt", "tls.key")):
-        yield _problem(
-            damaged,
-            "the agent cannot connect to the coordinator without its client certificate",
-            f"kfctl node readmit {host}",
-            f"on {host}, as root: run the printed command; the node is preserved",
-        )
+        why = "the agent cannot connect to the coordinator without its client certificate"
+        yield _problem(damaged, why, fixes.readmit(host))
 
 
-def _problem(damaged: list[Path], why: str, *commands: str) -> Problem:
-    what = f"damaged on this host: {', '.join(map(str, damaged))}"
-    return Problem(Reason.FILE_DAMAGED, what, why, "\n".join(commands))
+def _move(path: Path) -> str:
+    return shlex.join(("mv", "--backup=numbered", "-T", str(path), f"{path}.damaged"))
+
+
+def _steps(host: str, *commands: str) -> Fix:
+    return fixes.run(*fixes.script(" && ".join(commands)), host=host)
+
+
+def _problem(damaged: list[Path], why: str, fix: Fix) -> Problem:
+    return Problem(Reason.FILE_DAMAGED, f"damaged on this host: {', '.join(map(str, damaged))}", why, (fix,))
 
 
 def _content(path: Path) -> bytes | None:

@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kubefort.diagnosis import hosts, releases, vip
 from kubefort.diagnosis.causes import DOWN, without_symptoms
+from kubefort.model import fixes
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.crash_signatures import explain
+from kubefort.model.fixes import Fix, Fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
 from kubefort.model.reboot import suspends_schedule
@@ -64,47 +66,59 @@ def healthy(found: Iterable[Problem]) -> bool:
 
 def _coordinator(overview: Overview) -> Iterator[Problem]:
     if overview.cluster is None:
-        yield Problem(Reason.NO_CLUSTER, "no cluster exists yet", command="kfctl init --bundle DIR")
+        yield Problem(
+            Reason.NO_CLUSTER, "no cluster exists yet", "", (fixes.by_hand("", "kfctl", "init", "--bundle", "DIR"),)
+        )
     if overview.unconfirmed:
         what = "the restored coordinator state has not been confirmed"
         why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
-        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, "kfctl restore")
+        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, (fixes.kfctl("restore"),))
 
 
 def _etcd_data(overview: Overview) -> Iterator[Problem]:
     if overview.data_problem:
         why = "no restore explains this; no snapshot is saved or expired, and nothing is scheduled, until you decide"
-        commands = ["if the right disks still exist, power off the control-plane hosts and reattach them"]
+        todo = [fixes.by_hand("if the right disks still exist, power off the control-plane hosts and reattach them")]
         if newest := newest_snapshot(overview):
-            age = duration(max(0.0, overview.time - newest.created))
-            commands.append(f"or: kfctl restore --snapshot {newest.name} --discard-current-data    # {age} old")
-        commands.append("or, to keep the data that etcd has now: kfctl accept-data --etcd")
-        yield Problem(Reason.ETCD_DATA_UNEXPECTED, overview.data_problem, why, "\n".join(commands))
+            age = f"{duration(max(0.0, overview.time - newest.created))} old"
+            todo.append(
+                fixes.kfctl("restore", "--snapshot", newest.name, "--discard-current-data", when=age, destructive=True)
+            )
+        todo.append(fixes.kfctl("accept-data", "--etcd", when="to keep the data that etcd has now", destructive=True))
+        yield Problem(Reason.ETCD_DATA_UNEXPECTED, overview.data_problem, why, tuple(todo))
 
 
 def _even_members(overview: Overview) -> Iterator[Problem]:
     planes = len(overview.control_planes)
     if planes and planes % 2 == 0 and not overview.running:
-        what, command = f"the cluster has {planes} control-plane hosts", "kfctl token create --role control-plane"
+        what = f"the cluster has {planes} control-plane hosts"
+        todo = (
+            fixes.by_hand(
+                "then run the printed command on a new host", "kfctl", "token", "create", "--role", "control-plane"
+            ),
+        )
         why = f"etcd with {planes} members tolerates no more failures than with {planes - 1}"
-        yield Problem(Reason.EVEN_CONTROL_PLANE_COUNT, what, why, command, severity="warning")
+        yield Problem(Reason.EVEN_CONTROL_PLANE_COUNT, what, why, todo, severity="warning")
 
 
 def _fleet_ca(overview: Overview) -> Iterator[Problem]:
-    cas, command = overview.fleet_cas, "kfctl certs rotate fleet-ca"
+    cas, todo = overview.fleet_cas, (fixes.kfctl("certs", "rotate", "fleet-ca"),)
     if len(cas) > 1 and not any(each.kind == "rotate-fleet-ca" for each in overview.running):
         what, why = "the rotation of the fleet CA is not finished", "the old CA is still trusted"
-        yield Problem(Reason.FLEET_CA_ROTATION_UNFINISHED, what, why, command, severity="warning")
+        yield Problem(Reason.FLEET_CA_ROTATION_UNFINISHED, what, why, todo, severity="warning")
     if cas and (left := cas[0].not_after - overview.time) < FLEET_CA_WARNING_S:
         what, why = f"the fleet CA expires in {duration(left)}", "agents and kfctl cannot connect after that"
-        yield Problem(Reason.FLEET_CA_EXPIRING, what, why, command, severity="warning")
+        yield Problem(Reason.FLEET_CA_EXPIRING, what, why, todo, severity="warning")
 
 
 def _pending_csrs(overview: Overview) -> Iterator[Problem]:
     if overview.csrs:
         what = f"{len(overview.csrs)} CSR(s) are waiting to be signed by the external CA"
         why = "these certificates are not renewed automatically"
-        yield Problem(Reason.EXTERNAL_CSR_PENDING, what, why, "kfctl certs csr --output-dir DIR", severity="warning")
+        todo = (
+            fixes.by_hand("then have them signed, and import them", "kfctl", "certs", "csr", "--output-dir", "DIR"),
+        )
+        yield Problem(Reason.EXTERNAL_CSR_PENDING, what, why, todo, severity="warning")
 
 
 def _quorum(overview: Overview) -> Iterator[Problem]:
@@ -118,8 +132,8 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
         if host.status and host.status.missing_data and (report := reports[host.name]) and report.failed:
             ended[host.name] = None
     running, needed = len(reports) - len(ended), len(reports) // 2 + 1
+    unreachable = [host.name for host in overview.control_planes if host.unreachable]
     if not ended or running >= needed:
-        unreachable = [host.name for host in overview.control_planes if host.unreachable]
         reachable, members = running - len(unreachable), [each for each in reports.values() if each]
         # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
         if reachable < needed and members and all(each.failed for each in members):
@@ -128,25 +142,40 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
                 Reason.ETCD_QUORUM_LOST,
                 f"etcd has no quorum among reachable hosts: {reachable} of {len(reports)} members, {needed} required",
                 f"the coordinator cannot reach {names}",
-                power_on_hint(unreachable),
+                for_quorum_away(unreachable),
             )
         return
     lost = [name for name, cause in ended.items() if cause is not None and cause.unusable]
+    todo = [*power_on(unreachable)]
     if len(reports) - len(lost) >= needed:
         first = ", ".join(name for name in ended if name not in lost)
-        command = f"repair etcd on {first} first (see above); the other members are then rebuilt automatically"
+        todo.append(
+            fixes.by_hand(f"repair etcd on {first} first (see above); the other members are then rebuilt automatically")
+        )
     else:
-        command = "kfctl restore --dry-run    # shows what has survived, and what would be lost"
+        todo += _restore(overview, has_survivor=len(lost) < len(reports))
     what = f"etcd has no quorum: {running} of {len(reports)} members running, {needed} required"
-    yield Problem(Reason.ETCD_QUORUM_LOST, what, f"the etcd data on {', '.join(lost)} is lost" if lost else "", command)
+    why = f"the etcd data on {', '.join(lost)} is lost" if lost else ""
+    yield Problem(Reason.ETCD_QUORUM_LOST, what, why, tuple(todo))
 
 
-def power_on_hint(names: Sequence[str]) -> str:
-    """Return the fix for an etcd whose quorum is on hosts that are down. It suggests nothing that loses data."""
-    return (
-        f"power on {' or '.join(names)}, or repair the network; the cluster then recovers by itself\n"
-        'only if they can never start again, follow "Restore a cluster" in the documentation'
-    )
+def _restore(overview: Overview, *, has_survivor: bool) -> Iterator[Fix]:
+    yield fixes.inspect("kfctl", "restore", "--dry-run", shows="shows what has survived, and what would be lost")
+    if has_survivor:
+        yield fixes.kfctl("restore", when="keeps the data of the newest surviving member", destructive=True)
+    elif newest := newest_snapshot(overview):
+        yield fixes.kfctl("restore", "--snapshot", newest.name, when="loses every later change", destructive=True)
+
+
+def power_on(names: Sequence[str]) -> Fixes:
+    """Return a fix for each control-plane host that is down."""
+    return tuple(fixes.power_on(name, f"power on {name}, or repair the network") for name in names)
+
+
+def for_quorum_away(names: Sequence[str]) -> Fixes:
+    """Return the fixes for an etcd whose quorum is on hosts that are down. None that can be run loses data."""
+    restore = 'only if they can never start again, follow "Restore a cluster" in the documentation'
+    return *power_on(names), fixes.by_hand(restore, destructive=True)
 
 
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
@@ -164,72 +193,70 @@ def _is_established(overview: Overview) -> bool:
 
 
 def _snapshots(overview: Overview) -> Iterator[Problem]:
-    newest, command = newest_snapshot(overview), "kfctl etcd snapshot save"
+    newest, todo = newest_snapshot(overview), (fixes.kfctl("etcd", "snapshot", "save"),)
     if overview.cluster is None or any(each.kind == "etcd-snapshot" for each in overview.running):
         return
     interval = overview.cluster.etcd_snapshots.interval_hours * 3600.0
     if newest is None:
         if _is_established(overview):
             why = "the cluster cannot be restored if a majority of the control-plane hosts is lost"
-            yield Problem(Reason.SNAPSHOT_MISSING, "no verified etcd snapshot exists", why, command, severity="warning")
+            yield Problem(Reason.SNAPSHOT_MISSING, "no verified etcd snapshot exists", why, todo, severity="warning")
     elif interval and overview.time - newest.created > interval + LATE_SNAPSHOT_S:
         why = f"a snapshot is scheduled every {duration(interval)}"
         what = f"the newest verified etcd snapshot is {duration(overview.time - newest.created)} old"
-        yield Problem(Reason.SNAPSHOT_TOO_OLD, what, why, command, severity="warning")
+        yield Problem(Reason.SNAPSHOT_TOO_OLD, what, why, todo, severity="warning")
     elif overview.cluster.etcd_snapshots.s3 is not None and not newest.uploaded:
         what = "the newest etcd snapshot has not been uploaded to S3"
         why = "if the upload failed, `kfctl events` shows the cause (EtcdNotUploaded)"
-        yield Problem(Reason.SNAPSHOT_NOT_UPLOADED, what, why, command, severity="warning")
+        yield Problem(Reason.SNAPSHOT_NOT_UPLOADED, what, why, todo, severity="warning")
 
 
 def _reboots(overview: Overview) -> Iterator[Problem]:
     """Report a stopped reboot, and the hosts that require a reboot which no schedule is going to give them."""
     scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
-    again = "kfctl node reboot --all --if-required"
+    again = fixes.kfctl("node", "reboot", "--all", "--if-required")
     last = suspends_schedule(overview.operations)
     if last and (scheduled or (last.status == "paused" and not last.superseded_by)):
         what = "the reboot schedule is suspended" if scheduled else "a rolling reboot is paused"
         why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
-        command = f"kfctl operation resume {last.id}\nor, to start again: {again}" if last.resumable else again
-        yield Problem(Reason.REBOOT_STOPPED, what, why, command, severity="warning")
+        todo = (fixes.kfctl("operation", "resume", last.id), again) if last.resumable else (again,)
+        yield Problem(Reason.REBOOT_STOPPED, what, why, todo, severity="warning")
     names = next((each.hosts for each in hosts.groups(overview) if each.reason == Reason.REBOOT_REQUIRED), ())
     if names and not scheduled and not overview.running:
         causes = {host.name: host.status.reboot_required for host in overview.known_hosts if host.status}
         why = "; ".join(f"{name}: {', '.join(causes[name] or ())}" for name in names[:3] if name in causes)
         what = f"{len(names)} host(s) require a reboot"
-        yield Problem(Reason.REBOOT_REQUIRED, what, why, again, names, "warning")
+        yield Problem(Reason.REBOOT_REQUIRED, what, why, (again,), names, "warning")
 
 
 def _backup(overview: Overview) -> Iterator[Problem]:
     """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
     backup, where = overview.backup, overview.address or "the coordinator's host"
-    command = f"kfctl backup FILE    # on {where}; keep FILE on another machine"
+    todo = (fixes.by_hand(f"on {where}; keep FILE on another machine", "kfctl", "backup", "FILE"),)
     if backup is None:
         if overview.snapshots or _is_established(overview):
             why = "without the key in a backup, no etcd snapshot can be decrypted after the coordinator is lost"
-            yield Problem(Reason.BACKUP_MISSING, "no backup is recorded", why, command, severity="warning")
+            yield Problem(Reason.BACKUP_MISSING, "no backup is recorded", why, todo, severity="warning")
     elif overview.cluster is not None and (backup.missing_keys or backup.changed):
         reasons = [f"it lacks {', '.join(backup.missing_keys)}"] if backup.missing_keys else []
         reasons += [f"changed since: {', '.join(backup.changed)}"] if backup.changed else []
         what = f"the backup from {duration(overview.time - backup.created)} ago is out of date"
-        yield Problem(Reason.BACKUP_OUTDATED, what, "; ".join(reasons), command, severity="warning")
+        yield Problem(Reason.BACKUP_OUTDATED, what, "; ".join(reasons), todo, severity="warning")
 
 
 def _operations(overview: Overview) -> Iterator[Problem]:
     failed = overview.failed
     if len(failed) > MAX_FAILED:
         what = f"{len(failed) - MAX_FAILED} earlier operations failed"
-        yield Problem(Reason.OPERATION_FAILED, what, command="kfctl operation list")
+        yield Problem(Reason.OPERATION_FAILED, what, "", (fixes.inspect("kfctl", "operation", "list"),))
     for operation in sorted(failed, key=lambda o: o.created)[-MAX_FAILED:]:
         where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
         why = f"{where}: {operation.error}" if where else operation.error
-        commands = [operation.hint] if operation.hint else []
-        if operation.id not in operation.hint:
-            commands.append(f"kfctl operation resume {operation.id}")
+        todo = (*fixes.hinted(operation.hint), fixes.kfctl("operation", "resume", operation.id))
         if not operation.resumable:
-            commands = ["re-run the command that started it; this operation can no longer be resumed"]
-        commands.append(f"or, to leave things as they are: kfctl operation abort {operation.id}")
-        yield Problem(Reason.OPERATION_FAILED, f"{operation.title} failed", why, "\n".join(commands))
+            todo = (fixes.by_hand("re-run the command that started it; this operation can no longer be resumed"),)
+        abort = fixes.kfctl("operation", "abort", operation.id, when="to leave things as they are")
+        yield Problem(Reason.OPERATION_FAILED, f"{operation.title} failed", why, (*todo, abort))
 
 
 def _blocked(overview: Overview) -> Iterator[Problem]:
@@ -237,12 +264,12 @@ def _blocked(overview: Overview) -> Iterator[Problem]:
     stopped = {each.id: each for each in overview.operations if each.status in ("failed", "paused", "aborted")}
     for operation in overview.operations:
         if operation.status == "queued" and (before := stopped.get(operation.after)):
-            resume = f"kfctl operation resume {before.id}\nor, " if before.resumable else ""
+            resume = (fixes.kfctl("operation", "resume", before.id),) if before.resumable else ()
             yield Problem(
                 Reason.OPERATION_BLOCKED,
                 f"{operation.title} ({operation.id}) is queued and cannot start",
                 f"it waits for {before.id}, whose status is {before.status}",
-                f"{resume}to cancel it: kfctl operation abort {operation.id}",
+                (*resume, fixes.kfctl("operation", "abort", operation.id, when="to cancel it")),
                 severity="warning",
             )
 
@@ -255,9 +282,13 @@ def _single_endpoint(overview: Overview) -> Iterator[Problem]:
     why = "if that host is lost, kubectl stops working"
     if overview.cluster.load_balancer != "local" or len(planes) == 1:
         why += ", no pod is replaced, and Services keep sending connections to its pods"
-    commands = ["kfctl apply -f FILE    # with vip, or with loadBalancer: external and its endpoint"]
-    commands += ["kfctl token create --role control-plane    # until there are three"] if len(planes) == 1 else []
-    yield Problem(Reason.ENDPOINT_ON_ONE_HOST, what, why, "\n".join(commands), severity="warning")
+    todo = [fixes.by_hand("with vip, or with loadBalancer: external and its endpoint", "kfctl", "apply", "-f", "FILE")]
+    todo += (
+        [fixes.by_hand("until there are three", "kfctl", "token", "create", "--role", "control-plane")]
+        if len(planes) == 1
+        else []
+    )
+    yield Problem(Reason.ENDPOINT_ON_ONE_HOST, what, why, tuple(todo), severity="warning")
 
 
 def on_one_host(cluster: Cluster, planes: Mapping[str, str]) -> str:
@@ -285,15 +316,19 @@ def _single_coordinator(overview: Overview) -> Iterator[Problem]:
         "if its host is lost, Kubernetes, the virtual IP and the agents keep running, but kfctl, joins, upgrades, "
         f"certificate renewal, etcd snapshots and etcd repairs stop; {loss}"
     )
-    replicate = "kfctl config edit    # store: etcd runs a coordinator on every control-plane host"
+    replicate = fixes.by_hand("store: etcd runs a coordinator on every control-plane host", "kfctl", "config", "edit")
     if overview.address not in [host.address for host in overview.control_planes]:
-        replicate = "move the coordinator to a control-plane host, with `kfctl backup` and `kfctl restore`"
+        replicate = fixes.by_hand(
+            "move the coordinator to a control-plane host, with `kfctl backup` and `kfctl restore`"
+        )
     elif overview.cluster.may_replicate:
-        replicate = f"the others start by themselves, after waiting for {overview.store_wait or 'the next check'}"
+        replicate = fixes.wait(
+            f"the others start by themselves, after waiting for {overview.store_wait or 'the next check'}"
+        )
     yield Problem(
         Reason.SINGLE_COORDINATOR,
         f"{planes} control-plane hosts depend on one coordinator at {overview.address}, and {age}",
         detail,
-        f"{replicate}\nkfctl backup FILE    # keep FILE on another machine",
+        (replicate, fixes.by_hand("keep FILE on another machine", "kfctl", "backup", "FILE")),
         severity="warning",
     )

@@ -8,77 +8,127 @@ from collections.abc import Iterator
 from kubefort.diagnosis import bgp, power
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
-from kubefort.model import concerns, etcd_copies, fleet, reasons
+from kubefort.model import concerns, etcd_copies, fixes, fleet, reasons
+from kubefort.model.bgp import UNIT as BGP_UNIT
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import Concern, Evidence
 from kubefort.model.crash_signatures import explain
 from kubefort.model.disks import MissingData
+from kubefort.model.fixes import Fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostGroup, HostOverview, Overview
 from kubefort.model.status import BgpSession, CertificateState, Check, Condition, Facts
 from kubefort.model.text import duration
 from kubefort.system.paths import ETCD_DATA
 
-_Words = tuple[str, str, str]
-"""The message, the detail and the command of a Problem."""
+_Words = tuple[str, str, Fixes]
+"""The message, the detail and the fixes of a Problem."""
 _ROTATING = (Reason.CERTIFICATE_EXPIRING, Reason.SERVED_CERTIFICATE_EXPIRING, Reason.CA_ROTATION_UNFINISHED)
-_CHECK_AGENT = "on {0}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
-_OLD_DATA = f"on {{host}}: rm -r {ETCD_DATA}/NAME    # once the cluster is healthy and has the data you expect"
-_FIXES = {
-    # the check's name up to the first "-": one command per line
-    "DiskSpace": "on {host}: df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail    # find what uses the space",
-    "FreeMemory": "on {host}: ps -eo rss,comm --sort=-rss | head    # find what uses the memory",
-    "EtcdDisk": "on {host}: iostat -x 5    # check the disk's load; etcd needs a dedicated disk or an SSD",
+_OLD_DATA = fixes.by_hand(
+    "once the cluster is healthy and has the data you expect",
+    "rm",
+    "-r",
+    f"{ETCD_DATA}/NAME",
+    host="{host}",
+    destructive=True,
+)
+_FIXES: dict[str, Fixes] = {
+    # the check's name up to the first "-"
+    "DiskSpace": (fixes.shell("df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail", "find what uses the space"),),
+    "FreeMemory": (fixes.shell("ps -eo rss,comm --sort=-rss | head", "find what uses the memory"),),
+    "EtcdDisk": (fixes.shell("iostat -x 5", "check the disk's load; etcd needs a dedicated disk or an SSD"),),
     "EtcdSpace": (
-        "kfctl etcd defrag\n"
-        "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
+        fixes.kfctl("etcd", "defrag"),
+        fixes.by_hand(
+            "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
+        ),
     ),
-    etcd_copies.FOUND: _OLD_DATA,
-    etcd_copies.LIMIT_REACHED: _OLD_DATA,
+    etcd_copies.FOUND: (_OLD_DATA,),
+    etcd_copies.LIMIT_REACHED: (_OLD_DATA,),
     reasons.CONTAINERD_DAMAGED: (
-        "on {host}: systemctl stop kubefort-agent kubelet containerd; "
-        "cd /var/lib/containerd && mv io.containerd.* $(mktemp -d damaged.XXXX) && systemctl reboot"
-        "    # all users of containerd then start without their images and containers"
+        fixes.run(
+            *fixes.script(
+                "systemctl stop kubefort-agent kubelet containerd; "
+                "cd /var/lib/containerd && mv io.containerd.* $(mktemp -d damaged.XXXX) && systemctl reboot"
+            ),
+            when="all users of containerd then start without their images and containers",
+            host="{host}",
+            destructive=True,
+        ),
     ),
     reasons.DOCKER_DAMAGED: (
-        "on {host}: mv FILE FILE.damaged; systemctl restart docker"
-        "    # for each damaged file; Docker forgets the networks, volume options, build cache or image names in it"
+        fixes.by_hand(
+            "for each damaged file; Docker forgets the networks, volume options, build cache or image names in it",
+            *fixes.script("mv FILE FILE.damaged; systemctl restart docker"),
+            host="{host}",
+            destructive=True,
+        ),
     ),
-    reasons.RUNTIME_NEEDS_REBOOT: "on {host}: systemctl reboot    # the state is rebuilt when no container runs",
+    reasons.RUNTIME_NEEDS_REBOOT: (
+        fixes.run("systemctl", "reboot", when="the state is rebuilt when no container runs", host="{host}"),
+    ),
     reasons.IMAGE_DAMAGED: (
-        "make the image's registry reachable from {host}; the agent tries again by itself\n"
-        "if the image needs a pull secret or has no registry, "
-        "delete its pods, run `ctr -n k8s.io images rm --sync NAMES` on {host}, and pull or import it again"
+        fixes.by_hand("make the image's registry reachable from {host}; the agent tries again by itself"),
+        fixes.by_hand(
+            "if the image needs a pull secret or has no registry, "
+            "delete its pods, run `ctr -n k8s.io images rm --sync NAMES` on {host}, and pull or import it again",
+            destructive=True,
+        ),
     ),
     reasons.IMAGE_DAMAGED_IN_USE: (
-        "kfctl node drain {host}    # or remove what the finding names; the agent then repairs the image"
+        fixes.kfctl(
+            "node", "drain", "{host}", when="or remove what the finding names; the agent then repairs the image"
+        ),
     ),
     reasons.DOCKER_IMAGE_DAMAGED: (
-        "on {host}: docker rm -f CONTAINER, or docker rmi IMAGE    # what the finding names; the agent does the rest"
+        fixes.by_hand(
+            "`docker rm -f CONTAINER` or `docker rmi IMAGE` for what the finding names; the agent does the rest",
+            host="{host}",
+            destructive=True,
+        ),
     ),
-    "EtcdFounder": "kfctl restart etcd",
-    "UnusedContainerd": "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
+    "EtcdFounder": (fixes.kfctl("restart", "etcd"),),
+    "UnusedContainerd": (
+        fixes.by_hand("remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`"),
+    ),
     **{
         f"NeighborTableIPv{family}": (
-            f"on {{host}}: sysctl -w net.ipv{family}.neigh.default.gc_thresh2=8192 "
-            f"net.ipv{family}.neigh.default.gc_thresh3=16384 | tee -a /etc/sysctl.d/90-neighbors.conf"
+            fixes.run(
+                *fixes.script(
+                    f"sysctl -w net.ipv{family}.neigh.default.gc_thresh2=8192 "
+                    f"net.ipv{family}.neigh.default.gc_thresh3=16384 | tee -a /etc/sysctl.d/90-neighbors.conf"
+                ),
+                host="{host}",
+            ),
         )
         for family in (4, 6)
     },
-    "Port": "on {host}: ss -tulnp    # find the process that uses the port",
-    "Swap": "on {host}: swapon --show",
-    "TimeSync": "on {host}: timedatectl    # install an NTP client such as chrony",
-    "Hostname": "on {host}: hostnamectl",
-    "NumCPU": "add CPUs to {host}",
-    "Mem": "add memory to {host}",
-    "CRI": "on {host}: systemctl status containerd",
+    "Port": (fixes.shell("ss -tulnp", "find the process that uses the port"),),
+    "Swap": (fixes.shell("swapon --show"),),
+    "TimeSync": (fixes.shell("timedatectl", "install an NTP client such as chrony"),),
+    "Hostname": (fixes.shell("hostnamectl"),),
+    "NumCPU": (fixes.by_hand("add CPUs to {host}"),),
+    "Mem": (fixes.by_hand("add memory to {host}"),),
+    "CRI": (fixes.shell("systemctl status containerd"),),
 }
-_OTHER = "on {host}: correct what the check found; the agent repeats the check by itself"
+_OTHER = (fixes.by_hand("correct what the check found; the agent repeats the check by itself", host="{host}"),)
+_BY_NAME: dict[Reason, Fixes] = {
+    # The fixes that need only a host's name. The overview has no more than that of most hosts in a large group.
+    Reason.HOST_PAUSED: (fixes.kfctl("node", "unpause", "{host}"),),
+    Reason.HOST_DIVERGED: (fixes.kfctl("restore", "--sync", "{host}", destructive=True),),
+    Reason.SERVED_CERTIFICATE_EXPIRING: (fixes.kfctl("certs", "renew", "--host", "{host}"),),
+    Reason.HOST_OFF: (fixes.power_on("{host}", "power {host} on"),),
+    Reason.AGENT_DISCONNECTED: (fixes.power_on("{host}", "power {host} on, if it is off"),),
+}
 
 
-def fix_for(check: Check, host: str) -> str:
-    """Return what to run for a failed check. The command never comes from the host."""
-    return _FIXES.get(check.name.partition("-")[0], _OTHER).format(host=host)
+def fix_for(check: Check, host: str) -> Fixes:
+    """Return what to do about a failed check. A command never comes from the host."""
+    return fixes.filled(_FIXES.get(check.name.partition("-")[0], _OTHER), host=host)
+
+
+def _by_name(reason: Reason, host: str) -> Fixes:
+    return fixes.filled(_BY_NAME.get(reason, ()), host=host)
 
 
 def unhealthy(
@@ -91,32 +141,38 @@ def unhealthy(
     component = condition.name
     if condition.unknown:
         what, why = f"the health of {component} is unknown", f"the host is busy; {condition.message}"
-        return Problem(Reason.UNKNOWN, what, why, f"on {host}: uptime; top", (host,), "warning", component)
+        return Problem(
+            Reason.UNKNOWN, what, why, (fixes.shell("uptime; top", host=host),), (host,), "warning", component
+        )
     logs = {
         "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
         "docker": f"docker logs --tail 50 kubefort-{component}",
     }
     since = f" for {duration(now - condition.since)}" if condition.since else ""
-    on_host = f"on {host}: {logs.get(run_mode, f'journalctl -u {unit_name(component)} -n 50')}"
-    command = f"kfctl logs {component} --host {host} --tail 50" if connected and component != "docker" else on_host
+    on_host = fixes.shell(logs[run_mode], host=host) if run_mode in logs else fixes.journal(unit_name(component), host)
+    todo: Fixes = (fixes.logs(component, host) if connected and component != "docker" else on_host,)
     why, cause = condition.message, explain(component, condition.log)
     if cause is not None:
         why = f"{cause.summary}; {why}"
-        command = f"{cause.command.format(host=host)}\n{command}" if has_quorum or not cause.unusable else command
+        todo = (
+            fixes.ordered((*fixes.filled(cause.fixes, host=host), *todo)) if has_quorum or not cause.unusable else todo
+        )
     if condition.log:
         why = f"{why}; last log line: {condition.log[-1]}"
     what = f"{component} is unhealthy{since}"
-    return Problem(Reason.COMPONENT_UNHEALTHY, what, why, command, (host,), subject=component)
+    return Problem(Reason.COMPONENT_UNHEALTHY, what, why, todo, (host,), subject=component)
 
 
 def missing_data(host: str, missing: MissingData) -> Problem:
     """Return the finding for a directory whose disk is missing."""
     why = "the services that use the directory wait, and continue by themselves when the data is back"
-    command = (
-        f"on {host}: lsblk --fs; systemctl --failed; mount --all    # bring the disk back\n"
-        f"kfctl accept-data {host}    # only if the data is lost{missing.blocker and f': {missing.blocker}'}"
+    lost = f"only if the data is lost{missing.blocker and f': {missing.blocker}'}"
+    todo = (
+        fixes.shell("lsblk --fs; systemctl --failed", "find the disk", host),
+        fixes.run("mount", "--all", when="brings the disk back", host=host),
+        fixes.kfctl("accept-data", host, when=lost, destructive=True),
     )
-    return Problem(Reason.DATA_MISSING, missing.summary, why, command, (host,), subject=missing.directory)
+    return Problem(Reason.DATA_MISSING, missing.summary, why, todo, (host,), subject=missing.directory)
 
 
 def groups(overview: Overview) -> tuple[HostGroup, ...]:
@@ -151,10 +207,17 @@ def _of_group(group: HostGroup, examples: list[Problem]) -> Problem:
     if examples:
         first = examples[0]
         what = "the agent is not connected" if group.reason == Reason.AGENT_DISCONNECTED else first.message
-        why, command = f"on {first.host}: {first.detail}" if first.detail else "", first.command
+        why = f"on {first.host}: {first.detail}" if first.detail else ""
     else:
-        what, why, command = f"{group.reason} {group.subject}".strip(), "", f"kfctl nodes {names[0]} -o json"
-    return Problem(group.reason, f"{where}: {what}", why, command, group.hosts, group.severity, group.subject)
+        what, why = f"{group.reason} {group.subject}".strip(), ""
+    described = {each.host for each in examples}
+    others = (_by_name(group.reason, name) for name in group.hosts[: fixes.MAX_HOSTS] if name not in described)
+    todo = fixes.merged([*(each.fixes for each in examples), *others]) or _details(names[0])
+    return Problem(group.reason, f"{where}: {what}", why, todo, group.hosts, group.severity, group.subject)
+
+
+def _details(name: str) -> Fixes:
+    return (fixes.inspect("kfctl", "nodes", name, "-o", "json"),)
 
 
 def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview: Overview) -> Problem:
@@ -181,8 +244,9 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
 
 def _check(reason: Reason, check: Check, name: str) -> _Words:
     prefix = f"preflight {check.name}: " if reason == Reason.PREFLIGHT_FAILED else ""
-    repeats_fix = check.hint in _FIXES.get(check.name.partition("-")[0], "")
-    return prefix + check.message, "" if repeats_fix else f'the host suggests: "{check.hint}"', fix_for(check, name)
+    todo = fix_for(check, name)
+    repeats_fix = any(check.hint in str(each) for each in todo)
+    return prefix + check.message, "" if repeats_fix else f'the host suggests: "{check.hint}"', todo
 
 
 def _utc(seconds: float) -> str:
@@ -194,34 +258,34 @@ def _certificate(reason: Reason, each: CertificateState, name: str, now: float) 
     if reason == Reason.CLOCK_SKEW:
         what = f"the clock shows {_utc(now)}, but the cluster's CA is not valid before {_utc(each.not_before)}"
         why = "the clock is behind, or was ahead when the CA was created"
-        return what, why, f"on {name}: timedatectl    # correct the clock"
+        return what, why, (fixes.shell("timedatectl", "correct the clock", name),)
     if reason == Reason.CERTIFICATE_EXPIRING:
         left = f"{duration(each.not_after - now)} left" if each.not_after > now else "already expired"
         why = f"{left}; it should have been renewed automatically in the last third of its lifetime"
-        return f"certificate {each.name} expires soon", why, f"on {name}: journalctl -u kubefort-agent -n 50"
+        return f"certificate {each.name} expires soon", why, (fixes.journal("kubefort-agent", name),)
     if reason == Reason.SERVED_CERTIFICATE_EXPIRING:
         what = f"the served certificate {each.name} is outdated and expires soon"
         why = "the component has not loaded the newer certificate from disk"
-        return what, why, f"kfctl certs renew --host {name}"
+        return what, why, _by_name(reason, name)
     what = f"two CAs are trusted for {each.bundled_with}"
-    return what, "the CA rotation is not finished", "kfctl certs rotate ca"
+    return what, "the CA rotation is not finished", (fixes.kfctl("certs", "rotate", "ca"),)
 
 
 def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Words | None:
     name, now = host.name, overview.time
     if reason == Reason.IDENTITY_CONTESTED:
         why = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
-        command = f"kfctl node revoke {name}\nkfctl node readmit {name}    # only if the host itself is not compromised"
-        return "two machines use this host's client certificate", why, command
+        when = "readmit the host afterwards only if it is not compromised itself"
+        revoke = fixes.kfctl("node", "revoke", name, when=when, destructive=True)
+        return "two machines use this host's client certificate", why, (revoke,)
     if reason == Reason.HOST_REFUSED:
         what = "a machine that uses this host's client certificate was rejected"
-        return what, host.refusal, host.refused_hint
+        return what, host.refusal, fixes.hinted(host.refused_hint) or _details(name)
     if reason == Reason.IDENTITY_INVALID:
-        command = f"kfctl node readmit {name}\non {name}, as root: run the printed command; the node is preserved"
         state = "has expired" if host.identity == "expired" else "was revoked"
-        return f"the agent's client certificate {state}", "", command
+        return f"the agent's client certificate {state}", "", (fixes.readmit(name),)
     if reason == Reason.NO_STATUS:
-        return "the agent has not reported yet", "", _CHECK_AGENT.format(name)
+        return "the agent has not reported yet", "", fixes.of_silent_agent(name)
     if reason != Reason.AGENT_DISCONNECTED:
         return None
     ago = (
@@ -230,17 +294,18 @@ def _connection(reason: Reason, host: HostOverview, overview: Overview) -> _Word
         else "not seen since the coordinator started"
     )
     ago = "; ".join((ago, *(power.evidence(host.power, now) if host.power else ())))
-    may_be_lost = overview.moved and not host.last_seen
-    reconnect = (
-        f"on {name}: kfctl address reconnect {overview.address}    # the coordinator has a new address\n" * may_be_lost
-    )
+    reconnect: Fixes = ()
+    if overview.moved and not host.last_seen:
+        when = "the coordinator has a new address"
+        reconnect = (fixes.kfctl("address", "reconnect", overview.address, when=when, host=name),)
     if not host.unreachable:
-        return "the agent is not connected", ago, reconnect + _CHECK_AGENT.format(name)
+        return "the agent is not connected", ago, (*reconnect, *fixes.of_silent_agent(name))
     why = f"{ago}; connections from the coordinator to {host.address} are neither accepted nor refused"
-    command = "check the host's power, network interface and cable, and any firewall between the hosts"
+    on = f"power {name} on, or check its network interface and cable, and any firewall between the hosts"
+    todo = (fixes.power_on(name, on), *reconnect)
     if host.power:
-        command += f"\nkfctl node fence {name}    # if it hangs: powers it off, and moves its pods and volumes"
-    return "the host is unreachable", why, reconnect + command
+        todo += (power.fence_fix(name, host.power, "if it hangs: powers it off, and moves its pods and volumes"),)
+    return "the host is unreachable", why, todo
 
 
 def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> _Words:
@@ -249,11 +314,14 @@ def _address_lost(host: HostOverview, facts: Facts, cluster: Cluster | None) -> 
     likely = [
         each for each in own if (":" in each) == (":" in host.address) and (not subnet or network_of(each, [subnet]))
     ]
-    command = f"kfctl address set {host.name} {likely[0] if len(likely) == 1 else 'ADDRESS'}"
+    fix = fixes.by_hand("", "kfctl", "address", "set", host.name, "ADDRESS")
+    if len(likely) == 1:  # the coordinator has checked that a host's addresses are IP addresses
+        fix = fixes.kfctl("address", "set", host.name, likely[0])
+    relocate = fixes.by_hand("if all hosts were moved to another network", "kfctl", "address", "relocate")
     return (
         f"the host no longer has its address {host.address}",
         f"the host has {', '.join(own) or 'no other address'}; assign the old one again, or switch to a new one",
-        command if subnet else f"{command}    # if all hosts were moved to another network: kfctl address relocate",
+        (fix,) if subnet else (fix, relocate),
     )
 
 
@@ -261,6 +329,7 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
     name, status = host.name, host.status
     assert status is not None
     pending = "; ".join(each.message for each in status.pending[:3])
+    plan = fixes.inspect("kfctl", "plan")
     match reason:
         case Reason.ADDRESS_LOST:
             return _address_lost(host, status.facts, overview.cluster)
@@ -268,32 +337,37 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
             ahead = concerns.clock_ahead(host)
             what = f"the clock is {duration(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the coordinator's"
             why = f"the coordinator's clock shows {_utc(overview.time)}; certificates and leases need equal clocks"
-            other = overview.address or "the coordinator's host"
-            return what, why, f"on {name}: timedatectl\non {other}: timedatectl    # correct the clock that is wrong"
+            other = f"compare it with {overview.address or 'the coordinator'}, and correct the clock that is wrong"
+            return what, why, (fixes.shell("timedatectl", other, name),)
         case Reason.UNKNOWN:
-            return "the state of BGP is unknown", "BIRD did not answer in time", f"on {name}: uptime; top"
+            return (
+                "the state of BGP is unknown",
+                "BIRD did not answer in time",
+                (fixes.shell("uptime; top", host=name),),
+            )
         case Reason.BGP_NOT_RESPONDING:
-            return "BIRD is not responding, or has no peers", "", f"on {name}: {bgp.LOGS}"
+            return "BIRD is not responding, or has no peers", "", (fixes.journal(BGP_UNIT, name),)
         case Reason.HOST_PAUSED:
             what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
-            return what, f"pending changes: {pending}" if pending else "", f"kfctl node unpause {name}"
+            return what, f"pending changes: {pending}" if pending else "", _by_name(reason, name)
         case Reason.HOST_DIVERGED:
             what, kept = "the host has diverged from the restored coordinator state", ", ".join(host.diverged)
             why = f"the host changed after the backup was made, and keeps its own {kept}"
-            return what, why, f"kfctl restore --sync {name}"
+            return what, why, _by_name(reason, name)
         case Reason.CONVERGING:
             why = pending or f"the agent has not reported generation {host.generation} yet"
-            return "the host is applying a change", why, "kfctl plan"
+            return "the host is applying a change", why, (fixes.wait("wait for the agent to finish"), plan)
         case Reason.NOT_CONVERGED:
             why = pending or "the agent reports no pending changes"
             if status.observed_generation != host.generation:
                 why = f"generation {status.observed_generation}, want {host.generation}"
-            return "the host has not converged", why, "kfctl plan"
+            return "the host has not converged", why, (plan,)
         case Reason.VERSION_MISMATCH:
             why = f"the agent has {status.version}, the coordinator {overview.version}"
-            return "the agent runs a different Kubefort version", why, "install the same version on both hosts"
+            install = fixes.by_hand("install the same version on both hosts")
+            return "the agent runs a different Kubefort version", why, (install,)
         case Reason.REBOOT_UNRESOLVED:
             why = "check the boot loader's default entry; the schedule does not reboot for this again"
-            what, command = "a reboot is still required after the last one", f"on {name}: uname -r; ls /boot"
-            return what, f"{', '.join(status.reboot_required or ())}; {why}", command
-    return reason, "", f"kfctl nodes {name} -o json"
+            what, look = "a reboot is still required after the last one", fixes.shell("uname -r; ls /boot", host=name)
+            return what, f"{', '.join(status.reboot_required or ())}; {why}", (look,)
+    return reason, "", _details(name)

@@ -1,42 +1,56 @@
-"""Put into words why a host is away. Each function returns the message, the detail and the command of a Problem."""
+"""Put into words why a host is away. Each function returns the message, the detail and the fixes of a Problem."""
 
 from __future__ import annotations
 
+from kubefort.model import fixes
+from kubefort.model.fixes import Fix, Fixes
 from kubefort.model.health import Reason
 from kubefort.model.overview import HostOverview, HostPower
 from kubefort.model.text import duration
 
 
-def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, str] | None:
+def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, Fixes] | None:
     """Describe a concern about power, or return None for any other."""
     if (power := host.power) is None:
         return None
     name, why = host.name, "; ".join(evidence(power, now))
-    on = f"kfctl node power on {name}" if power.has_bmc else f"power {name} on"
     match reason:
         case Reason.HOST_OFF:
-            fence = f"kfctl node fence {name}    # or, to move its pods and volumes while it stays off"
-            return "the host is powered off", why, f"{on}\n{fence}"
+            fence = fence_fix(name, power, "to move its pods and volumes while it stays off")
+            return "the host is powered off", why, (*_switch_on(name, power), fence)
         case Reason.HOST_HELD_OFF:
             what = "the host failed again after it was powered on unattended, and is held off"
-            return what, why, f"{on}    # after you have repaired it"
+            return what, why, _switch_on(name, power, " after you have repaired it")
         case Reason.HOST_REBOOTING:
-            return "the host is rebooting", why, f"kfctl node power cycle {name}    # only if the reboot hangs"
+            cycle = fixes.kfctl("node", "power", "cycle", name, when="only if the reboot hangs", destructive=True)
+            return "the host is rebooting", why, (fixes.wait("wait for the host to start"), cycle)
         case Reason.HOST_FENCED if host.connected:
-            command = f"kubectl get pods -A --field-selector spec.nodeName={name}    # the taint outlasts the old pods"
-            return "the host is back, but still has the out-of-service taint", why, command
+            pods = fixes.inspect("kubectl", "get", "pods", "-A", "--field-selector", f"spec.nodeName={name}")
+            wait = fixes.wait("the taint is removed when the old pods are gone")
+            return "the host is back, but still has the out-of-service taint", why, (wait, pods)
         case Reason.HOST_FENCED:
+            todo = _switch_on(name, power, "; the taint is removed when the host is back")
             if power.record.fence and not power.record.fence.pods_gone:
-                command = f"kfctl node fence {name}    # unless it is running; leave the host off until it has finished"
+                todo = (fence_fix(name, power, "unless it is running; leave the host off until it has finished"),)
             elif power.reading.host_state == "on":
-                command = "wait for the host to start, or look at its console"
-            else:
-                command = f"{on}    # the taint is removed when the host is back"
-            return "the host is fenced", why, command
+                todo = (fixes.wait("wait for the host to start, or look at its console"),)
+            return "the host is fenced", why, todo
         case Reason.HOST_NOT_FENCED if power.refusal:
-            command = power.refusal.hint or "wait; the coordinator keeps checking"
-            return "the host is not fenced or powered on unattended", power.refusal.message, command
+            todo = fixes.hinted(power.refusal.hint) or (fixes.wait("wait; the coordinator keeps checking"),)
+            return "the host is not fenced or powered on unattended", power.refusal.message, todo
     return None
+
+
+def _switch_on(name: str, power: HostPower, note: str = "") -> Fixes:
+    by_bmc = (fixes.kfctl("node", "power", "on", name, when="through its BMC"),) if power.has_bmc else ()
+    return fixes.power_on(name, f"power {name} on{note}"), *by_bmc
+
+
+def fence_fix(name: str, power: HostPower, when: str) -> Fix:
+    """Return the command that fences a host. Without a BMC, only a person can confirm that the host is off."""
+    if power.has_bmc:
+        return fixes.kfctl("node", "fence", name, when=when, destructive=True)
+    return fixes.by_hand(when, "kfctl", "node", "fence", name, "--confirm-off", destructive=True)
 
 
 def evidence(power: HostPower, now: float) -> list[str]:

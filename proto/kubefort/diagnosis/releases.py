@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kubefort.model import outdated
+from kubefort.model import fixes, outdated
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview
 
@@ -15,7 +15,8 @@ def problems(overview: Overview) -> Iterator[Problem]:
         return
     for version in sorted({overview.cluster.kubernetes_version, *overview.summary.kubernetes_versions}):
         if what := outdated.warning("Kubernetes", version):
-            yield Problem(Reason.KUBERNETES_OUTDATED, what, "", "kfctl upgrade plan", (), "warning", version)
+            plan = fixes.inspect("kfctl", "upgrade", "plan")
+            yield Problem(Reason.KUBERNETES_OUTDATED, what, "", (plan,), (), "warning", version)
     yield from of_containerd(overview)
 
 
@@ -23,5 +24,8 @@ def of_containerd(overview: Overview) -> Iterator[Problem]:
     for version, count in sorted(overview.summary.containerd_versions.items()):
         if what := outdated.warning("containerd", version):
             detail = f"it runs on {count} host(s); {outdated.BACKPORTS}"
-            command = "kfctl nodes    # shows the hosts\nkfctl upgrade apply --component containerd VERSION"
-            yield Problem(Reason.CONTAINERD_OUTDATED, what, detail, command, (), "warning", version)
+            todo = (
+                fixes.inspect("kfctl", "nodes", shows="shows the hosts"),
+                fixes.by_hand("", "kfctl", "upgrade", "apply", "--component", "containerd", "VERSION"),
+            )
+            yield Problem(Reason.CONTAINERD_OUTDATED, what, detail, todo, (), "warning", version)

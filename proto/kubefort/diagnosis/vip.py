@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from kubefort.model import fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import BgpStatus
@@ -13,6 +14,8 @@ from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
 
 _LOGS = "journalctl -u kubefort-vip -n 50"
+_UNIT = f"systemctl status kubefort-vip; {_LOGS}"
+_STATUS = (fixes.inspect("kfctl", "vip", "status"),)
 
 
 @dataclass(frozen=True)
@@ -114,28 +117,28 @@ def problems(overview: Overview) -> Iterator[Problem]:
     address, held = cluster.vip.address, [member.name for member in seen if member.holds and member.known]
     for member in () if changing else seen:
         if member.known and not member.answers:
-            command = f"on {member.name}: systemctl status kubefort-vip; {_LOGS}"
-            yield Problem(Reason.VIP_NOT_RESPONDING, "kubefort-vip is not responding", "", command, (member.name,))
+            todo = (fixes.shell(_UNIT, host=member.name),)
+            yield Problem(Reason.VIP_NOT_RESPONDING, "kubefort-vip is not responding", "", todo, (member.name,))
         elif member.status is not None and (why := "; ".join(conflicting_routers(member.status))):
             what = "foreign VRRP routers conflict with the virtual IP"
-            yield Problem(Reason.VIP_ROUTER_CONFLICT, what, why, "kfctl vip status", (member.name,), "warning")
+            yield Problem(Reason.VIP_ROUTER_CONFLICT, what, why, _STATUS, (member.name,), "warning")
         elif member.known and member.anycast and member.bgp is None and held:
             what, why = f"the host cannot announce the virtual IP {address}", why_not_announced(member)
-            command = "add a peer for the host to bgp.peers in cluster.yaml, and run `kfctl apply`"
-            yield Problem(Reason.VIP_NOT_ANNOUNCED, what, why, command, (member.name,), "warning")
+            todo = (fixes.by_hand("add a peer for the host to bgp.peers in cluster.yaml, and run `kfctl apply`"),)
+            yield Problem(Reason.VIP_NOT_ANNOUNCED, what, why, todo, (member.name,), "warning")
     fault = holder_fault(seen)
     if fault == Reason.UNKNOWN:
         why = f"no current report from {', '.join(member.name for member in seen if not member.known)}"
         what = f"the holder of the virtual IP {address} is unknown"
-        yield Problem(Reason.UNKNOWN, what, why, "kfctl vip status", severity="warning")
+        yield Problem(Reason.UNKNOWN, what, why, _STATUS, severity="warning")
     elif fault == Reason.VIP_NOT_HELD:
-        command = f"on a control-plane host: systemctl status kubefort-vip; {_LOGS}"
-        yield Problem(Reason.VIP_NOT_HELD, f"no host holds the virtual IP {address}", "", command, (), severity)
+        todo = (fixes.shell(_UNIT, "or on another control-plane host", seen[0].name),)
+        yield Problem(Reason.VIP_NOT_HELD, f"no host holds the virtual IP {address}", "", todo, (), severity)
     elif fault == Reason.VIP_NOT_ANNOUNCED:
         why = "; ".join(f"{member.name}: {why_not_announced(member)}" for member in seen)
-        yield Problem(fault, f"no host announces the virtual IP {address}", why, "kfctl vip status", (), severity)
+        yield Problem(fault, f"no host announces the virtual IP {address}", why, _STATUS, (), severity)
     elif fault == Reason.VIP_HELD_TWICE:
         what = f"more than one host holds the virtual IP {address}"
         why = f"{', '.join(held)} each reported holding it; check that VRRP advertisements pass between them"
-        command = f"on each of them: ip address show to {address}; {_LOGS}"
-        yield Problem(Reason.VIP_HELD_TWICE, what, why, command, (), severity)
+        looks = tuple(fixes.shell(f"ip address show to {address}; {_LOGS}", host=name) for name in held)
+        yield Problem(Reason.VIP_HELD_TWICE, what, why, looks, (), severity)

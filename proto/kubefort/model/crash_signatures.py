@@ -1,4 +1,4 @@
-"""Known crash signatures: a log pattern, the cause, and the command to run. This module does no I/O.
+"""Known crash signatures: a log pattern, the cause, and the fixes. This module does no I/O.
 
 docs/reference/crash-signatures.md lists the same table, and a test keeps the two in sync.
 The etcd data signatures are verified by a test that corrupts real etcd 3.4, 3.5 and 3.6 members.
@@ -10,6 +10,9 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from kubefort.model import fixes
+from kubefort.model.fixes import Fixes
+
 ETCD = ("etcd",)
 API_SERVER = ("kube-apiserver",)
 KUBELET = ("kubelet",)
@@ -18,9 +21,9 @@ KUBERNETES = (*API_SERVER, *CONTROLLERS, *KUBELET)
 RUNTIMES = ("containerd", "docker")
 ALL = (*ETCD, *KUBERNETES, *RUNTIMES)
 
-REBUILD = "kfctl etcd rebuild {host}"
-NOT_RESTORED = "on {host}: journalctl -u kubefort-agent -n 20    # check why the agent has not restored the file"
-EXTRA_ARGS = "kfctl config validate cluster.yaml    # remove it from the component's extraArgs"
+REBUILD = (fixes.kfctl("etcd", "rebuild", "{host}"),)
+NOT_RESTORED = (fixes.shell("journalctl -u kubefort-agent -n 20", "check why the agent has not restored the file"),)
+EXTRA_ARGS = (fixes.by_hand("remove it from the component's extraArgs", "kfctl", "config", "edit"),)
 
 MAX_LINES = 5
 MAX_LINE_LENGTH = 400
@@ -33,7 +36,7 @@ class CrashSignature:
     Attributes:
         pattern: A regular expression that matches one log line.
         summary: The cause, for the operator.
-        command: What to run, one command per line. {host} is replaced by the host name.
+        fixes: What to do. {host} is replaced by the host name.
         source: The upstream source file that logs the line.
         unusable: The etcd member's data is unusable and must be rebuilt from the other members.
         indirect: The cause is another component, which may only be slow.
@@ -42,7 +45,7 @@ class CrashSignature:
     components: tuple[str, ...]
     pattern: str
     summary: str
-    command: str
+    fixes: Fixes
     source: str
     unusable: bool = False
     indirect: bool = False
@@ -117,7 +120,7 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         ETCD,
         r"unexpected fault address",
         "the database is truncated, or the disk cannot read it",
-        f"dmesg | tail -n 20    # if there are I/O errors, replace the disk first\n{REBUILD}",
+        (fixes.shell("dmesg | tail -n 20", "if there are I/O errors, replace the disk first"), *REBUILD),
         "Go: runtime/signal_unix.go",
         unusable=True,
     ),
@@ -125,7 +128,16 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         ETCD,
         r"found data inconsistency with peers",
         "the data is inconsistent with another member, and etcd cannot tell which one is corrupt",
-        "etcdctl endpoint hashkv --cluster    # find the member that differs\nkfctl etcd rebuild HOST    # rebuild it",
+        (
+            fixes.by_hand(
+                "for the member that differs in: etcdctl endpoint hashkv --cluster",
+                "kfctl",
+                "etcd",
+                "rebuild",
+                "MEMBER",
+                destructive=True,
+            ),
+        ),
         "server/etcdserver/corrupt.go",
     ),
     CrashSignature(
@@ -139,35 +151,35 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         ALL,
         r"no space left on device",
         "the disk is full",
-        "on {host}: df -h /var/lib /var/log; du -xh /var --max-depth=3 | sort -h | tail",
+        (fixes.shell("df -h /var/lib /var/log; du -xh /var --max-depth=3 | sort -h | tail"),),
         "Linux: ENOSPC",
     ),
     CrashSignature(
         (*KUBELET, *RUNTIMES),
         r"input/output error|read-only file system",
         "the disk or its file system has failed",
-        "on {host}: dmesg | tail -n 20    # repair the file system or replace the disk, then reboot",
+        (fixes.shell("dmesg | tail -n 20", "repair the file system or replace the disk, then reboot"),),
         "Linux: EIO, EROFS",
     ),
     CrashSignature(
         ALL,
         r"bind: cannot assign requested address",
         "the host no longer has its IP address: the network interface or its configuration changed",
-        "on {host}: ip address    # restore the address that kfctl nodes shows, or run kfctl address set",
+        (fixes.shell("ip address", "restore the address that kfctl nodes shows, or run kfctl address set"),),
         "Linux: EADDRNOTAVAIL",
     ),
     CrashSignature(
         ALL,
         r"bind: address already in use",
         "another process is using the port",
-        "on {host}: ss -tlnp | grep -E ':(2379|2380|6443|10250|10257|10259) '    # find the process",
+        (fixes.shell("ss -tlnp | grep -E ':(2379|2380|6443|10250|10257|10259) '", "find the process"),),
         "Linux: EADDRINUSE",
     ),
     CrashSignature(
         KUBELET,
         r"unknown flag: ",
         "a flag is not supported by this version",
-        "on {host}: grep ARGS /etc/default/kubelet /etc/sysconfig/kubelet /var/lib/kubelet/kubeadm-flags.env",
+        (fixes.shell("grep ARGS /etc/default/kubelet /etc/sysconfig/kubelet /var/lib/kubelet/kubeadm-flags.env"),),
         "cmd/kubelet/app/server.go",
     ),
     CrashSignature(
@@ -195,7 +207,7 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         API_SERVER,
         r"(command failed|Error:).*context deadline exceeded",
         "the local etcd member does not respond",
-        "kfctl doctor    # fix the etcd problems first",
+        (fixes.by_hand("fix the etcd problems first"),),
         "k8s.io/apiserver/pkg/storage/storagebackend/factory/etcd3.go",
         indirect=True,
     ),
@@ -217,14 +229,14 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         (*ETCD, *KUBERNETES),
         r"x509: certificate has expired or is not yet valid",
         "a certificate has expired, or the host's clock is wrong",
-        "on {host}: date; kubeadm certs check-expiration",
+        (fixes.shell("date; kubeadm certs check-expiration"),),
         "Go: crypto/x509/verify.go",
     ),
     CrashSignature(
         CONTROLLERS,
         r"(?i)leader ?election lost",
         "the leader lease was not renewed in time: the API server or etcd was too slow",
-        "kfctl doctor    # check for slow disks and clock skew\non {host}: iostat -x 5",
+        (fixes.shell("iostat -x 5", "check for slow disks and clock skew"),),
         "cmd/kube-controller-manager/app/controllermanager.go, cmd/kube-scheduler/app/server.go",
         indirect=True,
     ),
@@ -232,21 +244,21 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         KUBELET,
         r"[Rr]unning with swap on is not supported",
         "swap is enabled",
-        "on {host}: swapoff -a",
+        (fixes.run("swapoff", "-a", host="{host}"),),
         "pkg/kubelet/cm/container_manager_linux.go",
     ),
     CrashSignature(
         KUBELET,
         r"configured to not run on a host using cgroup v1",
         "kubelet v1.35 and later requires cgroup v2",
-        "on {host}: boot the kernel with systemd.unified_cgroup_hierarchy=1",
+        (fixes.by_hand("boot the kernel with systemd.unified_cgroup_hierarchy=1", host="{host}"),),
         "pkg/kubelet/apis/config/validation/validation.go",
     ),
     CrashSignature(
         KUBELET,
         r"validate CRI v1 (runtime|image) API|failed to get runtime|connect to the runtime",
         "containerd does not respond",
-        "on {host}: systemctl status containerd; journalctl -u containerd -n 20",
+        (fixes.shell("systemctl status containerd; journalctl -u containerd -n 20"),),
         "pkg/kubelet/kubelet.go",
         indirect=True,
     ),
@@ -261,7 +273,12 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         KUBELET,
         r"please drain (this )?node and (delete|remove)",
         "a checkpoint is damaged or no longer matches the host, and the agent has not healed it",
-        "on {host}: move the file that the error names out of /var/lib/kubelet    # the kubelet creates a new one",
+        (
+            fixes.by_hand(
+                "move the file that the error names out of /var/lib/kubelet; the kubelet creates a new one",
+                host="{host}",
+            ),
+        ),
         "pkg/kubelet/cm/cpumanager/state/state_checkpoint.go",
     ),
     CrashSignature(
@@ -275,7 +292,7 @@ SIGNATURES: tuple[CrashSignature, ...] = (
         ("containerd",),
         r"failed to load TOML",
         "the containerd configuration, or a file that it imports, is invalid",
-        "on {host}: containerd config dump    # shows the position of the error",
+        (fixes.shell("containerd config dump", "shows the position of the error"),),
         "containerd: services/server/config/config.go",
     ),
     CrashSignature(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from typing import Literal
 
-from kubefort.model.fixes import Fix
+from kubefort.model.fixes import Fixes
 from kubefort.model.status import AgentReport, Check, Condition
 
 ADDONS_CHECK = "Addons"
@@ -198,7 +198,7 @@ class Problem(AgentReport, frozen=True):
     """Something that is wrong, or that could not be checked.
 
     detail    the cause, such as a pod's state and its last log line
-    command   what to run next, one command per line
+    fixes     what to do: at least one of them, the least harmful first and the destructive ones last
     hosts     the affected hosts; empty if the problem concerns the whole cluster
     subject   the component, check, certificate or Service (namespace/name) that has the problem, if any
     """
@@ -206,11 +206,15 @@ class Problem(AgentReport, frozen=True):
     reason: Reason
     message: str
     detail: str = ""
-    command: str = ""
+    fixes: Fixes = ()
     hosts: tuple[str, ...] = ()
     severity: Literal["error", "warning"] = "error"
     subject: str = ""
-    fixes: tuple[Fix, ...] = ()
+
+    @property
+    def command(self) -> str:
+        """The fixes as text, one on each line. It is only for printing."""
+        return "\n".join(map(str, self.fixes))
 
     @property
     def host(self) -> str:

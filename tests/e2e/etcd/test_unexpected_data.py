@@ -11,6 +11,7 @@ from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -41,7 +42,7 @@ def come_back_older(operator: Operator) -> str:
 
     def reported() -> bool:
         found = json.loads(host.run("sh", "-c", "kfctl doctor -o json 2>/dev/null || true", timeout=120))
-        offers.extend(each["command"] for each in found if each["reason"] == "EtcdDataUnexpected")
+        offers.extend("\n".join(commands(each, "run")) for each in found if each["reason"] == "EtcdDataUnexpected")
         return bool(offers)
 
     operator.retry("doctor reports the older data", reported, TIMEOUT_S)

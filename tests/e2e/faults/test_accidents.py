@@ -21,6 +21,7 @@ from tests.lab import Lab, LabError, bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks, database
 from tests.support.cluster.operator import ADMIN, Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = pytest.mark.timeout(600)
 LIMIT = 120
@@ -346,7 +347,7 @@ def run_fix(*beginnings: str) -> Callable[[Operator, Any], None]:
 
     def fix(operator: Operator, finding: Any) -> None:
         for beginning in beginnings:
-            (line,) = (each for each in finding["command"].splitlines() if each.startswith(beginning))
+            (line,) = (each for each in commands(finding) if each.startswith(beginning))
             operator.first.run("sh", "-c", line, env={"KUBECONFIG": ADMIN}, timeout=120)
 
     return fix
@@ -471,7 +472,7 @@ ACCIDENTS = (
         resolves,
         ("coredns", "Corefile"),
         lambda o: edit_corefile(o, "cluster.example", "cluster.local"),
-        fix=run_fix(f"{KUBECTL} delete configmap coredns", f"{KUBECTL} rollout restart"),
+        fix=run_fix(f"{KUBECTL} delete configmap coredns"),
     ),
     # kube-proxy was turned off for a replacement that never came. Old Services keep their rules.
     Accident(
@@ -489,7 +490,7 @@ ACCIDENTS = (
         new_service_answers,
         (BINDING,),
         restore_binding,
-        fix=run_fix("kfctl config view", f"{KUBECTL} rollout restart"),
+        fix=run_fix("kfctl config view"),
     ),
     Accident(
         "ruleset flushed under a hostPort",

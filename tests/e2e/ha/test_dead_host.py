@@ -12,6 +12,7 @@ from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import dead_host, services
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -103,7 +104,7 @@ def test_doctor_names_two_dead_hosts_and_suggests_only_power(operator: Operator,
     operator.retry("no coordinator leads", lambda: not operator.leaders(), 60)
     found = findings(third)
     assert (found[0]["reason"], found[0]["hosts"]) == ("HostUnreachable", ["cp1", "cp2"])
-    assert not [each for each in found if "restore" in each.get("command", "") or "defrag" in each.get("command", "")]
+    assert not [line for each in found for line in commands(each) if "restore" in line or "defrag" in line]
     lab.restore_power(first, second)
     operator.retry("kfctl status is healthy", lambda: third.run("kfctl", "status"), 300)
 

@@ -10,6 +10,7 @@ from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import blackout, checks, rolling_reboot, services
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -31,7 +32,7 @@ def tainted(operator: Operator) -> list[str]:
 
 def advice(operator: Operator) -> str:
     found = json.loads(operator.kfctl("doctor", "-o", "json"))
-    return "".join(each["command"] for each in found if each["reason"] == "NoSchedulableNode")
+    return "".join(commands(each, "run")[0] for each in found if each["reason"] == "NoSchedulableNode")
 
 
 def test_the_commands_that_doctor_names_let_pods_run(operator: Operator) -> None:

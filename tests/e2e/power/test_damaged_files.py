@@ -26,6 +26,7 @@ from tests.support.cluster import checks, services
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
 from tests.support.cluster.restores import BACKUP, SECRET
 from tests.support.damage import DAMAGES, empty
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -98,16 +99,15 @@ class Node:
     def run_fix(self, finding: Any) -> None:
         """Run the commands of a finding as an operator would."""
         print(f"fixing: {finding['message'][:2000]}")
-        output = ""
-        for line in finding["command"].splitlines():
-            command = line.removeprefix("on cp1: ").replace("BACKUP", BACKUP).replace("DIR", BUNDLE)
-            if "run the printed command" in command:
-                command = next(JOIN.finditer(output))[0]
+        for line in commands(finding)[0].split(" && "):
+            command = line.replace("BACKUP", BACKUP).replace("DIR", BUNDLE)
             print(f"  $ {command}")
             if command.startswith("kfctl restore"):  # it fails while etcd is still starting, and then continues
                 self.operator.retry("the restore", partial(self.sh, f"{command} --yes"), 400)
+            elif command.startswith("kfctl node readmit"):
+                self.sh(next(JOIN.finditer(self.sh(command)))[0])
             else:
-                output = self.sh(command)
+                self.sh(command)
 
     def problems(self, since: float) -> list[str]:
         """Return the pods that have not become ready since the Unix time `since`, and the leaked addresses."""

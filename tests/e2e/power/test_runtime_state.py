@@ -14,6 +14,7 @@ from tests.lab import Lab, postgres
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import database, registry
 from tests.support.cluster.operator import Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -126,6 +127,6 @@ def test_the_fix_is_named_if_containerd_has_another_user(operator: Operator) -> 
     (found,) = findings()
     assert "owner" in found["message"]
     assert repairs(operator) == []
-    host.run("sh", "-ec", found["command"].partition(": ")[2].replace("systemctl reboot", "sync -f ."))
+    host.run("sh", "-ec", commands(found, "run")[0].replace("systemctl reboot", "sync -f ."))
     boot_with(operator)
     wait_until_healthy(operator)

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from kfctl.dashboard import rows
 from kfctl.output import status, vip
-from kubefort.diagnosis.cluster import findings
 from kubefort.model import fleet
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.health import Reason
@@ -19,6 +18,7 @@ from kubefort_coordinator.features.metrics.hosts import bgp_samples
 from msgspec.structs import replace
 
 from tests.support.kfctl.fake_coordinator import operation
+from tests.support.kfctl.fixes import findings
 from tests.support.kfctl.overviews import host, overview
 
 API = "192.0.2.10/32"

@@ -4,9 +4,8 @@ import msgspec
 import pytest
 from kfctl.dashboard import rows
 from kfctl.output.status import page
-from kubefort.diagnosis.cluster import findings
 from kubefort.diagnosis.hosts import unhealthy
-from kubefort.model import reasons
+from kubefort.model import fixes, reasons
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.disks import MissingData
 from kubefort.model.fleet import host_state, queried
@@ -15,6 +14,7 @@ from kubefort.model.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.status import CertificateState, Check, Condition, Facts, Pending
 
 from tests.support.kfctl.fake_coordinator import operation
+from tests.support.kfctl.fixes import findings
 from tests.support.kfctl.overviews import host, overview
 
 
@@ -46,7 +46,7 @@ def test_nothing_is_concluded_from_a_host_whose_vip_status_is_unknown() -> None:
 
 
 def test_the_old_report_of_a_late_host_does_not_make_a_second_holder() -> None:
-    late = ClusterHealth((Problem(Reason.PENDING, "late", hosts=("cp1",), severity="warning"),))
+    late = ClusterHealth((Problem(Reason.PENDING, "late", "", (fixes.wait("wait"),), ("cp1",), "warning"),))
     seen = msgspec.structs.replace(overview(host("cp1", True), host("cp2", True), host("cp3")), health=late)
     assert [each.reason for each in findings(seen)] == ["HealthCheckPending"]
 
@@ -175,7 +175,7 @@ def test_expired_or_revoked_host_suggests_readmit(state: str) -> None:
     (found,) = findings(overview(gone, vip=False))
     assert found.host == "w1"
     assert state in found.message
-    assert found.command.startswith("kfctl node readmit w1\non w1, as root: ")
+    assert [(each.kind, each.arguments) for each in found.fixes] == [("by-hand", ("kfctl", "node", "readmit", "w1"))]
 
 
 def test_failure_superseded_by_later_success_is_not_reported() -> None:
@@ -296,7 +296,7 @@ def test_old_snapshot_is_a_warning_only_if_snapshots_are_scheduled() -> None:
 def test_diverged_host_suggests_force_sync() -> None:
     (found,) = findings(overview(msgspec.structs.replace(host("cp1"), diverged=("etcd", "peers")), vip=False))
     assert "diverged" in found.message
-    assert found.command == "kfctl restore --sync cp1"
+    assert [each.arguments for each in found.fixes] == [("kfctl", "restore", "--sync", "cp1")]
     assert "etcd, peers" in found.detail
 
 
@@ -340,7 +340,7 @@ def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str
     facts = msgspec.structs.replace(lost.status.facts, addresses=addresses, networks=(network,))
     lost = msgspec.structs.replace(lost, status=msgspec.structs.replace(lost.status, facts=facts))
     (found,) = (each for each in findings(overview(host("cp1", True), lost)) if each.reason == Reason.ADDRESS_LOST)
-    assert found.command.split("    #")[0] == command
+    assert (str(found.fixes[0]), found.fixes[0].kind) == (command, "by-hand" if "ADDRESS" in command else "run")
     assert ("kfctl address relocate" in found.command) == (network == "10.1.0.0/24")
 
 

@@ -164,8 +164,8 @@ class Redactor:
         )
 
     def _problem(self, problem: health.Problem) -> health.Problem:
-        texts = {name: self._text(getattr(problem, name)) for name in ("message", "detail", "command")}
-        return replace(problem, **texts)
+        fixes = tuple(replace(each, description=self._text(each.description)) for each in problem.fixes)
+        return replace(problem, message=self._text(problem.message), detail=self._text(problem.detail), fixes=fixes)
 
     def _host(self, host: HostOverview) -> HostOverview:
         if (power := host.power) is not None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
+from kubefort.model import fixes
 from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import AddonOverview
@@ -29,7 +30,7 @@ CHECK_TIMEOUT_S, CORE_TIMEOUT_S = 10.0, 5.0
 RETRY_AFTER_S = 300.0
 MAX_REPAIRS = 3
 """Within RETRY_AFTER_S. If something keeps deleting an object, repairs do not help."""
-_APPLY = "kfctl apply -f cluster.yaml"
+_APPLY = (fixes.by_hand("with your cluster.yaml", "kfctl", "apply", "-f", "FILE"),)
 
 
 @dataclass(frozen=True)

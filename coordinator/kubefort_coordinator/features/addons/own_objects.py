@@ -12,8 +12,10 @@ from typing import Any
 
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import PROXY
+from kubefort.model import fixes
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
+from kubefort.model.fixes import Fix
 from kubefort.model.health import Problem, Reason
 from kubefort.model.versions import parse, rules
 from msgspec.structs import replace
@@ -30,7 +32,7 @@ from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
 DNS = "coredns"
 COREFILE = ObjectRef("v1", "ConfigMap", DNS, "kube-system")
-APPLY = "kfctl config view >cluster.yaml && kfctl apply -f cluster.yaml"
+APPLY = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
 
 _AT_ONCE = 4
 _DNS_FAILURES = (Reason.DNS_TIMEOUT, Reason.DNS_FAILED, Reason.POD_DNS_FAILED)
@@ -124,21 +126,21 @@ def problems(missing: Sequence[ObjectRef]) -> Iterator[Problem]:
         if names := [str(ref) for ref in missing if component_of(ref) == component and not inventory.grants(ref)]:
             why = f"Kubefort puts back what is deleted within a minute, unless cluster.yaml has `{setting}`"
             what = f"{format_names(names)} {'does' if len(names) == 1 else 'do'} not exist"
-            yield Problem(Reason.ADDON_MISSING, what, why, f"{APPLY}    # puts it back now", subject=component)
+            apply = fixes.run(*fixes.script(APPLY), when="puts it back now")
+            yield Problem(Reason.ADDON_MISSING, what, why, (apply,), subject=component)
     effects: dict[tuple[str, bool], list[ObjectRef]] = {}
     for ref in filter(inventory.grants, missing):
         effects.setdefault(_EFFECTS.get(f"{ref.kind} {ref.name}") or _EFFECTS.get(ref.name, _OF_KUBEADM), []).append(
             ref
         )
     for (effect, is_error), refs in effects.items():
-        component, commands = component_of(refs[0]), [f"{APPLY}    # grants the permissions again"]
+        component, line = component_of(refs[0]), APPLY
         if is_error:  # the pods have tokens of the old ServiceAccount, or wait long before they try again
-            commands.append(_restart(component))
+            line += f" && {_restart(component)}"
+        grant = fixes.run(*fixes.script(line), when="grants the permissions again")
         what = f"{effect} without {format_names([*map(str, refs)])}"
         why = "it was deleted, and Kubefort never grants permissions again by itself"
-        yield Problem(
-            Reason.PERMISSION_MISSING, what, why, "\n".join(commands), (), "error" if is_error else "warning", component
-        )
+        yield Problem(Reason.PERMISSION_MISSING, what, why, (grant,), (), "error" if is_error else "warning", component)
 
 
 async def with_edits(coordinator: Coordinator, api: KubernetesClient, found: Sequence[Problem]) -> list[Problem]:
@@ -153,19 +155,19 @@ async def with_edits(coordinator: Coordinator, api: KubernetesClient, found: Seq
         if component not in edits:
             edits[component] = await _edits(coordinator, api, component)
         names = ", ".join(f"{ref} ({format_names(paths)})" for ref, paths in edits[component].items())
-        commands = (*(line for ref in edits[component] for line in _undo(ref)), problem.command)
+        todo = fixes.ordered((*(fix for ref in edits[component] for fix in _undo(ref)), *problem.fixes))
         detail = f"edited since Kubefort installed it: {names}; {problem.detail}"
-        return replace(problem, detail=detail, command="\n".join(commands)) if names else problem
+        return replace(problem, detail=detail, fixes=todo) if names else problem
 
     return [await explained(each) for each in found]
 
 
-def _undo(ref: ObjectRef) -> Iterator[str]:
-    yield f"{inventory.kubectl('edit', ref)}    # if the edit is the cause, undo it"
+def _undo(ref: ObjectRef) -> Iterator[Fix]:
+    then = [_restart(component_of(ref))] if ref.kind == "ConfigMap" else []
+    edit, delete = (fixes.script(" && ".join((inventory.kubectl(verb, ref), *then))) for verb in ("edit", "delete"))
+    yield fixes.by_hand("if the edit is the cause, undo it", *edit)
     if not inventory.grants(ref):
-        yield f"{inventory.kubectl('delete', ref)}    # or give up all edits: Kubefort puts back its own"
-    if ref.kind == "ConfigMap":
-        yield f"{_restart(component_of(ref))}    # afterwards"
+        yield fixes.run(*delete, when="gives up all edits, and Kubefort puts back its own", destructive=True)
 
 
 def _restart(component: str) -> str:

@@ -10,6 +10,7 @@ from typing import Literal
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
+from kubefort.model import fixes
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
@@ -102,22 +103,20 @@ async def check(api: KubernetesClient, addon: Addon, node: str = "", away: Colle
     """
     workload = await api.get(addon.kind, addon.name, addon.namespace, "apps/v1")
     if workload is None:
-        command = f"kubectl -n {addon.namespace} get {addon.kind.lower()}s"
-        missing = Problem(
-            Reason.ADDON_MISSING, f"{addon} does not exist", "", command, (), addon.if_missing or "warning"
-        )
+        todo = (fixes.inspect("kubectl", "-n", addon.namespace, "get", f"{addon.kind.lower()}s"),)
+        missing = Problem(Reason.ADDON_MISSING, f"{addon} does not exist", "", todo, (), addon.if_missing or "warning")
         return AddonState(addon, None, missing if addon.if_missing else None)
     ready, wanted = workloads.counts(workload)
     status, own = workload.get("status") or {}, bool(node) and addon.kind == "DaemonSet"
     unavailable = status.get("unavailableReplicas") or status.get("numberUnavailable")
     if not status.get("observedGeneration"):
-        message, command = f"{addon} has no pods yet", "kfctl logs kube-controller-manager --tail 50"
-        return AddonState(addon, 0, Problem(Reason.ADDON_NOT_READY, message, "", command))
+        message, todo = f"{addon} has no pods yet", (fixes.logs("kube-controller-manager"),)
+        return AddonState(addon, 0, Problem(Reason.ADDON_NOT_READY, message, "", todo))
     if addon == COREDNS and not wanted:
-        command = "kubectl -n kube-system scale deployment coredns --replicas=2"
+        todo = (fixes.run("kubectl", "-n", SYSTEM, "scale", "deployment", "coredns", "--replicas=2"),)
         why = "pods cannot resolve names; if another server answers them, set `dns: none` in cluster.yaml"
         return AddonState(
-            addon, 0, Problem(Reason.ADDON_MODIFIED, f"{addon} has 0 replicas", why, command, subject=addon.name)
+            addon, 0, Problem(Reason.ADDON_MODIFIED, f"{addon} has 0 replicas", why, todo, subject=addon.name)
         )
     if (ready >= wanted and not unavailable) or (node and not own and ready):
         return AddonState(addon, ready)
@@ -148,19 +147,20 @@ async def _sample_pods(api: KubernetesClient, namespace: str, labels: str) -> li
 
 def _problem(addon: Addon, ready: int, wanted: int, fault: PodFault | None) -> Problem:
     """Pods that fail are an error. Pods that are only starting or pending are a warning while another one is ready."""
-    reason, kubectl = fault.reason if fault else Reason.ADDON_NOT_READY, f"kubectl -n {addon.namespace}"
+    reason, kubectl = fault.reason if fault else Reason.ADDON_NOT_READY, ("kubectl", "-n", addon.namespace)
     workload = f"{addon.kind.lower()}/{addon.name}"
-    commands = [f"{kubectl} describe {f'pod/{fault.pod}' if fault else workload}"]
+    steps = [fixes.inspect(*kubectl, "describe", f"pod/{fault.pod}" if fault else workload)]
     if fault is not None and fault.container:
-        commands = [f"{kubectl} logs {fault.pod} -c {argument(fault.container)}"]
-        commands += [f"{kubectl} edit configmap coredns    # if the Corefile is the cause"] if addon == COREDNS else []
-        commands += [f"{kubectl} rollout restart {workload}    # after you have fixed the cause"]
+        steps = [fixes.inspect(*kubectl, "logs", fault.pod, "-c", argument(fault.container))]
+        if addon == COREDNS:
+            steps.append(fixes.by_hand("if the Corefile is the cause", *kubectl, "edit", "configmap", "coredns"))
+        steps.append(fixes.by_hand("after you have fixed the cause", *kubectl, "rollout", "restart", workload))
     failing = reason in (Reason.ADDON_CRASH_LOOP, Reason.ADDON_CANNOT_START)
     return Problem(
         reason,
         f"{addon} has {ready} of {wanted} pods ready",
         f"pod {fault.pod}: {fault.state}" if fault else "",
-        "\n".join(commands),
+        tuple(steps),
         severity="error" if failing or not ready else "warning",
         subject=addon.name,
     )

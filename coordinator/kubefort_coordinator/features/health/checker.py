@@ -11,7 +11,7 @@ import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 
-from kubefort.model import fleet, health
+from kubefort.model import fixes, fleet, health
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import ClusterHealth, HostHealth, Problem, Reason
 from kubefort.model.status import Check
@@ -39,6 +39,7 @@ STILL_SILENT_S = 1.5
 API_REUSE_S, API_MAX_AGE_S = 5.0, 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
+_AGAIN = (fixes.inspect("kfctl", "doctor", shows="checks again, and waits for the result"),)
 _FINE = ("Ready", "Paused", "Unknown")
 
 
@@ -90,7 +91,7 @@ class Checker:
         problems += (*api.problems, *await cluster.downgrade_dns_failures(coordinator, api.states, found))
         if unchecked:
             message, detail = f"not checked yet: {format_names(unchecked)}", "the agent has just started"
-            problems.append(Problem(Reason.PENDING, message, detail, "kfctl doctor", tuple(unchecked), "warning"))
+            problems.append(Problem(Reason.PENDING, message, detail, _AGAIN, tuple(unchecked), "warning"))
         if any(row.checks is not None and row.name not in answers.answered for row in rows):
             age = max(age, health.MAX_RESULT_AGE_S)
         return answers.answered, ClusterHealth(tuple(problems), len(answers.answered), round(age))
@@ -131,7 +132,7 @@ class Checker:
             return previous, self._api.age
         message = "nodes and add-ons are still being checked through the Kubernetes API"
         detail = f"the result shown is {self._api.age:.0f} s old" if previous else "there is no result yet"
-        pending = Problem(Reason.PENDING, message, detail, "kfctl doctor    # waits for the result", (), "warning")
+        pending = Problem(Reason.PENDING, message, detail, _AGAIN, (), "warning")
         if previous is None:
             return cluster.ApiResult([], [pending]), 0.0
         return previous._replace(problems=[*previous.problems, pending]), self._api.age
@@ -175,7 +176,7 @@ class Checker:
         if not names:
             return found
         message, why = f"could not check {format_names(names)}", "kubefort-agent was disconnected when the check began"
-        problem = Problem(Reason.AGENT_TIMEOUT, message, why, "kfctl doctor    # check again", names, "warning")
+        problem = Problem(Reason.AGENT_TIMEOUT, message, why, _AGAIN, names, "warning")
         return replace(found, problems=(problem, *found.problems))
 
 

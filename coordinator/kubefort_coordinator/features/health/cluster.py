@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError, TimedOut
+from kubefort.model import fixes
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
@@ -122,7 +123,7 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
     except (KubefortError, TimeoutError) as error:
         detail = error.message if isinstance(error, KubefortError) else f"no result within {API_TIMEOUT_S:g} s"
         message = "nodes and add-ons could not be checked through the Kubernetes API"
-        problem = Problem(Reason.API_NOT_CHECKED, message, detail, "kfctl logs kube-apiserver --tail 50")
+        problem = Problem(Reason.API_NOT_CHECKED, message, detail, (fixes.logs("kube-apiserver"),))
         return ApiResult([], [problem], timed_out=isinstance(error, (TimedOut, TimeoutError)))
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterator
 
+from kubefort.model import fixes
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line
@@ -15,6 +16,7 @@ from kubefort_coordinator.core.util.text import argument
 
 MAX_SERVICES = 50
 _WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
+_REMOVED = "only if its server was removed for good"
 
 
 async def check(api: KubernetesClient) -> list[Problem]:
@@ -47,8 +49,10 @@ def _api_service(found: Object) -> Iterator[Problem]:
                 Reason.API_SERVICE_UNAVAILABLE,
                 f"APIService {name} is unavailable, so discovery fails and namespaces cannot be deleted",
                 one_line(condition.get("message", ""), 400),
-                f"kubectl -n {argument(namespace)} get pods    # repair its server\n"
-                f"kubectl delete apiservice {argument(name)}    # only if its server was removed for good",
+                (
+                    fixes.inspect("kubectl", "-n", argument(namespace), "get", "pods", shows="repair its server"),
+                    fixes.run("kubectl", "delete", "apiservice", argument(name), when=_REMOVED, destructive=True),
+                ),
                 subject=name,
             )
 
@@ -72,15 +76,18 @@ def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], 
     """`users` are the configurations that call the Service, and whether they reject requests without it."""
     rejects, names = any(users.values()), ", ".join(f"{kind} {each}" for kind, each in users)
     effect = "the requests that they match are rejected" if rejects else "requests pass without them"
-    deletions = (f"kubectl delete {kind.lower()} {argument(each)}" for kind, each in users)
+    look = fixes.inspect(
+        "kubectl", "-n", argument(namespace), "get", "services,pods", shows="repair the webhooks' server"
+    )
+    deletions = (
+        fixes.run("kubectl", "delete", kind.lower(), argument(each), when=_REMOVED, destructive=True)
+        for kind, each in users
+    )
     return Problem(
         Reason.WEBHOOK_UNAVAILABLE,
         f"the webhooks of {names} are unavailable",
         f"the Service {namespace}/{name} {why}, so {effect}",
-        "\n".join((
-            f"kubectl -n {argument(namespace)} get services,pods    # repair the webhooks' server",
-            *(f"{each}    # only if its server was removed for good" for each in deletions),
-        )),
+        (look, *deletions),
         severity="error" if rejects else "warning",
         subject=f"{namespace}/{name}",
-    )  # fmt: skip
+    )

@@ -9,7 +9,8 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kubefort.model import health, tunnel
+from kubefort.model import fixes, health, tunnel
+from kubefort.model.fixes import Fixes
 from kubefort.model.health import HostHealth, Problem, Reason
 from kubefort.model.status import Check
 from kubefort.model.text import one_line
@@ -34,48 +35,65 @@ POLL_S = 0.02
 FAIR_SHARE = 0.2
 """A host that had less than this share of the total time is not slow, and counts as not asked."""
 
-_DNS = "kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide\nkubectl -n kube-system logs -l k8s-app=kube-dns"
-_PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide"
-_FIREWALL = "on {host}: ip route; nft list ruleset    # check the routes to pods, and the firewall"
-_STALE = "kfctl nodes    # a host that is paused or disconnected does not accept the tunnel from new hosts"
-_AGENT_LOGS = "kfctl logs kubefort-agent --host {host}"
-_TEXTS: dict[str, tuple[str, str]] = {
-    # the reasons that an agent may report: message, command
+_SYSTEM = ("kubectl", "-n", "kube-system")
+_DNS = (
+    fixes.inspect(*_SYSTEM, "get", "pods", "-l", "k8s-app=kube-dns", "-o", "wide"),
+    fixes.inspect(*_SYSTEM, "logs", "-l", "k8s-app=kube-dns"),
+)
+_PROXY = fixes.inspect(*_SYSTEM, "get", "pods", "-l", "k8s-app=kube-proxy", "-o", "wide")
+_FIREWALL = fixes.shell("ip route; nft list ruleset", "check the routes to pods, and the firewall")
+_STALE = fixes.inspect(
+    "kfctl", "nodes", shows="a host that is paused or disconnected does not accept the tunnel from new hosts"
+)
+_AGENT_LOGS = (fixes.logs("kubefort-agent", "{host}"),)
+_EFFECTIVE = (fixes.shell("containerd config dump", "shows the effective configuration"),)
+_TEXTS: dict[str, tuple[str, Fixes]] = {
+    # the reasons that an agent may report: message, fixes
     Reason.CHECK_FAILED: ("the agent could not run its health check", _AGENT_LOGS),
-    Reason.DNS_TIMEOUT: ("cluster DNS does not respond", f"{_DNS}\n{_FIREWALL}"),
-    Reason.UNKNOWN: ("a check got no answer in time, probably because of the load", "on {host}: uptime; top"),
+    Reason.DNS_TIMEOUT: ("cluster DNS does not respond", (*_DNS, _FIREWALL)),
+    Reason.UNKNOWN: ("a check got no answer in time, probably because of the load", (fixes.shell("uptime; top"),)),
     Reason.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
     Reason.LOCAL_DNS_FAILED: (
         "the DNS server in kubelet's clusterDNS setting fails",
-        "kubectl -n kube-system get pods -o wide    # install or repair the node-local DNS cache",
+        (fixes.inspect(*_SYSTEM, "get", "pods", "-o", "wide", shows="install or repair the node-local DNS cache"),),
     ),
-    Reason.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", f"{_PROXY}\n{_FIREWALL}"),
-    Reason.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", f"{_PROXY}    # read the pod's logs, or delete it"),
+    Reason.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", (_PROXY, _FIREWALL)),
+    Reason.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", (_PROXY, fixes.by_hand("read the pod's logs, or delete it"))),
     Reason.TUNNEL_BLOCKED: (
         "the tunnel to pods on other subnets is blocked",
-        f"allow UDP port {tunnel.PORT} between all hosts, both ways, on routers and in host firewalls\n{_STALE}",
+        (
+            fixes.by_hand(
+                f"allow UDP port {tunnel.PORT} between all hosts, both ways, on routers and in host firewalls"
+            ),
+            _STALE,
+        ),
     ),
     Reason.TUNNEL_MTU: (
         "the MTU between the subnets is too small for the tunnel",
-        "raise the MTU of the links between the subnets, or lower that of the hosts' interfaces to match",
+        (
+            fixes.by_hand(
+                "raise the MTU of the links between the subnets, or lower that of the hosts' interfaces to match"
+            ),
+        ),
     ),
     Reason.TUNNEL_NOT_CHECKED: (
         "the tunnel to pods on other subnets could not be checked",
-        "on {host}: ping the hosts on other subnets; check the routes and the firewalls between the subnets",
+        (
+            fixes.by_hand(
+                "ping the hosts on other subnets; check the routes and the firewalls between the subnets", host="{host}"
+            ),
+        ),
     ),
-    Reason.RUNTIME_UNHEALTHY: ("the container runtime does not respond", "kfctl doctor {host}"),
-    Reason.CONTAINERD_CONFIG: (
-        "containerd's configuration lacks settings that the cluster needs",
-        "on {host}: containerd config dump    # shows the effective configuration",
-    ),
+    Reason.RUNTIME_UNHEALTHY: ("the container runtime does not respond", (fixes.inspect("kfctl", "doctor", "{host}"),)),
+    Reason.CONTAINERD_CONFIG: ("containerd's configuration lacks settings that the cluster needs", _EFFECTIVE),
     Reason.CONTAINERD_DROP_IN: (
         "a drop-in overrides containerd's configuration",
-        "on {host}: move the drop-in's settings into containerd's main configuration file",
+        (fixes.by_hand("move the drop-in's settings into containerd's main configuration file", host="{host}"),),
     ),
-    Reason.CONTAINERD_NOT_CHECKED: ("containerd's configuration was not checked", "on {host}: containerd config dump"),
+    Reason.CONTAINERD_NOT_CHECKED: ("containerd's configuration was not checked", _EFFECTIVE),
     Reason.NO_SERVICE_ROUTE: (
         "cluster DNS and Services were not checked: no route to the service subnet",
-        "on {host}: ip route    # add a default route, or a route to the service subnet",
+        (fixes.shell("ip route", "add a default route, or a route to the service subnet"),),
     ),
 }
 
@@ -153,21 +171,23 @@ def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> li
     }
     if hosts := tuple(sorted({*answers.timed_out} - stuck)):
         message = f"kubefort-agent has not answered in time on {format_names(hosts)}"
-        detail, command = "the host may be busy; the previous result is shown", f"kfctl doctor {hosts[0]}"
-        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, command, hosts, "warning"))
+        detail = "the host may be busy; the previous result is shown"
+        todo: Fixes = (fixes.inspect("kfctl", "doctor", hosts[0]),)
+        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, todo, hosts, "warning"))
     if hosts := tuple(sorted(stuck)):
         message = f"kubefort-agent does not respond on {format_names(hosts)}"
         detail = "no answer to a health check, so the reported state may be out of date"
-        command = f"on {hosts[0]}: systemctl status kubefort-agent; journalctl -u kubefort-agent -n 50"
-        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, command, hosts))
+        todo = fixes.merged([fixes.of_silent_agent(name) for name in hosts[: fixes.MAX_HOSTS]])
+        found.append(Problem(Reason.AGENT_TIMEOUT, message, detail, todo, hosts))
     if hosts := tuple(sorted(answers.checking)):
-        message, command = f"the health check has not finished on {format_names(hosts)}", f"kfctl doctor {hosts[0]}"
+        message = f"the health check has not finished on {format_names(hosts)}"
+        todo = (fixes.inspect("kfctl", "doctor", hosts[0]),)
         detail = "a check is slow if something does not respond; the previous result is shown"
-        found.append(Problem(Reason.PENDING, message, detail, command, hosts, "warning"))
+        found.append(Problem(Reason.PENDING, message, detail, todo, hosts, "warning"))
     if hosts := tuple(sorted(answers.skipped)):
         message, detail = f"there was no time to check {format_names(hosts)}", "the previous results are shown"
-        command = "kfctl doctor    # continues with these hosts"
-        found.append(Problem(Reason.PENDING, message, detail, command, hosts, "warning"))
+        todo = (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),)
+        found.append(Problem(Reason.PENDING, message, detail, todo, hosts, "warning"))
     return found
 
 
@@ -180,14 +200,14 @@ def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
     found = []
     for reason, checks in by_reason.items():
         hosts = tuple(sorted(checks, key=lambda name: checks[name].severity != "error"))
-        message, command = _TEXTS.get(reason, (f"the check {reason} fails", _AGENT_LOGS))
-        first, command = checks[hosts[0]], command.format(host=hosts[0])
+        message, todo = _TEXTS.get(reason, (f"the check {reason} fails", _AGENT_LOGS))
+        first = checks[hosts[0]]
         found.append(
             Problem(
                 Reason(reason) if reason in _TEXTS else Reason.HOST_CHECK_FAILED,
                 f"{message} on {format_names(hosts)}",
                 one_line(first.message, 400),
-                command,
+                fixes.filled(todo, host=hosts[0]),
                 hosts,
                 first.severity,
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kubefort.model import fixes
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
@@ -26,8 +27,20 @@ def plugin_missing(hosts: Sequence[str]) -> Problem:
         Reason.NETWORK_PLUGIN_MISSING,
         f"no network plugin runs on {format_names(hosts)}",
         "with `podNetwork: external`, a node is not Ready until you install one, such as Calico, Cilium or flannel",
-        "kubectl apply -f PLUGIN.yaml    # configure it with the pod subnet that `kfctl status` shows\n"
-        "kubectl get pods --all-namespaces -o wide    # if you have installed one, check its pods",
+        (
+            fixes.by_hand(
+                "configure it with the pod subnet that `kfctl status` shows", "kubectl", "apply", "-f", "PLUGIN.yaml"
+            ),
+            fixes.inspect(
+                "kubectl",
+                "get",
+                "pods",
+                "--all-namespaces",
+                "-o",
+                "wide",
+                shows="if you have installed one, check its pods",
+            ),
+        ),
         tuple(hosts),
     )
 
@@ -40,7 +53,10 @@ def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
             Reason.POD_SUBNET_LOW,
             f"pod subnet {subnet} holds {capacity} hosts, and {hosts} are enrolled",
             f"podSubnets cannot be changed, and once the subnet is full, {effect}",
-            "kfctl node remove NAME    # or plan a new cluster with a larger subnet",
+            (
+                fixes.by_hand("plan a new cluster with a larger subnet"),
+                fixes.by_hand("for a host that you do not need", "kfctl", "node", "remove", "NAME", destructive=True),
+            ),
             severity="warning",
         )
         for subnet, capacity in capacities(cluster).items()
@@ -75,6 +91,6 @@ async def check_policies(api: KubernetesClient, pod_network: str) -> list[Proble
         cause = "`podNetwork: routed` allows all traffic between pods"
     else:
         cause = "no ready DaemonSet runs a known implementation, such as Calico or Cilium; flannel alone has none"
-    command = "add kube-network-policies to `addons`; see docs/tasks/addon-examples.md#kube-network-policies"
+    add = fixes.by_hand("add kube-network-policies to `addons`; see docs/tasks/addon-examples.md#kube-network-policies")
     message = f"network policies are not enforced: {format_names(names)}"
-    return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, command, severity="warning")]
+    return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, (add,), severity="warning")]

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from kubefort.model import fixes
 from kubefort.model.document import Object
+from kubefort.model.fixes import Fix, Fixes
 from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
 from kubefort.model.text import one_line
 
@@ -16,22 +18,27 @@ from kubefort_coordinator.features.health.network import plugin_missing
 
 _CORDONED = "node.kubernetes.io/unschedulable"
 _EVICTS = "the kubelet evicts pods and accepts no new ones"
-_CLEARS = "kfctl restart kubelet --host {0}    # afterwards; or the condition clears by itself in 5 minutes"
-_CONDITIONS = {
-    # A condition that is bad if it is true → its effect, and what to run. The last are those of node-problem-detector.
+_CLEARS = fixes.by_hand(
+    "afterwards; or the condition clears by itself in 5 minutes", "kfctl", "restart", "kubelet", "--host", "{host}"
+)
+_CONDITIONS: dict[str, tuple[str, Fixes]] = {
+    # A condition that is bad if it is true → its effect, and what to do. The last are those of node-problem-detector.
     "DiskPressure": (
         _EVICTS,
-        f"on {{0}}: df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail    # free disk space\n{_CLEARS}",
+        (fixes.shell("df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail", "free disk space"), _CLEARS),
     ),
-    "MemoryPressure": (_EVICTS, f"on {{0}}: ps -eo rss,comm --sort=-rss | head    # free memory\n{_CLEARS}"),
+    "MemoryPressure": (_EVICTS, (fixes.shell("ps -eo rss,comm --sort=-rss | head", "free memory"), _CLEARS)),
     "PIDPressure": (
         _EVICTS,
-        f"on {{0}}: ps -eo nlwp,pid,comm --sort=-nlwp | head    # end what has too many\n{_CLEARS}",
+        (fixes.shell("ps -eo nlwp,pid,comm --sort=-nlwp | head", "end what has too many"), _CLEARS),
     ),
-    "NetworkUnavailable": ("the node gets no new pods", "kubectl describe node {0}    # repair the network plugin"),
+    "NetworkUnavailable": (
+        "the node gets no new pods",
+        (fixes.inspect("kubectl", "describe", "node", "{host}", shows="repair the network plugin"),),
+    ),
     **dict.fromkeys(
         ("KernelDeadlock", "ReadonlyFilesystem", "FrequentKubeletRestart", "FrequentContainerdRestart"),
-        ("its pods may fail", "on {0}: journalctl -p err -n 50"),
+        ("its pods may fail", (fixes.shell("journalctl -p err -n 50"),)),
     ),
 }
 
@@ -85,30 +92,32 @@ async def check_nodes(
         members = [name for name in members if name not in bare]
     unready = [name for name in members if name not in states or not states[name][0]]
     for hosts in filter(None, (tuple(n for n in unready if n not in away), tuple(n for n in unready if n in away))):
-        first, on_host = hosts[0], f"on {hosts[0]}: journalctl -u kubelet -n 50"
-        logs = on_host if first in away else f"kfctl logs kubelet --host {first} --tail 50"
-        detail, command = f"the Node {first} does not exist; it returns once its agent and kubelet run", logs
+        first = hosts[0]
+        detail = f"the Node {first} does not exist; it returns once its agent and kubelet run"
+        todo: Fixes = (fixes.journal("kubelet", first) if first in away else fixes.logs("kubelet", first),)
         if first in states:
-            detail, command = one_line(states[first][1]), f"kubectl describe node {first}\n{logs}"
-        found.append(
-            Problem(Reason.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, command, hosts)
-        )
+            detail, todo = one_line(states[first][1]), (_describe(first), *todo)
+        found.append(Problem(Reason.NODE_NOT_READY, f"nodes are not Ready: {format_names(hosts)}", detail, todo, hosts))
     found += _conditions(conditions)
     if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
         message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
-        detail, command = one_line(states[hosts[0]][1]), f"kubectl describe node {hosts[0]}"
-        found.append(Problem(Reason.NODE_NOT_READY, message, detail, command, hosts, "warning"))
+        detail, todo = one_line(states[hosts[0]][1]), (_describe(hosts[0]),)
+        found.append(Problem(Reason.NODE_NOT_READY, message, detail, todo, hosts, "warning"))
     return found + await _check_serving_requests(api, {name for name in states if name not in known})
 
 
+def _describe(node: str) -> Fix:
+    return fixes.inspect("kubectl", "describe", "node", node)
+
+
 def _conditions(by_node: Mapping[str, Mapping[str, str]]) -> Iterator[Problem]:
-    for kind, (effect, command) in _CONDITIONS.items():
+    for kind, (effect, todo) in _CONDITIONS.items():
         if hosts := tuple(sorted(name for name, own in by_node.items() if kind in own)):
             what, why = (
                 f"{format_names(hosts)} has the condition {kind}, so {effect}",
                 one_line(by_node[hosts[0]][kind], 400),
             )
-            yield Problem(Reason.NODE_CONDITION, what, why, command.format(hosts[0]), hosts, subject=kind)
+            yield Problem(Reason.NODE_CONDITION, what, why, fixes.filled(todo, host=hosts[0]), hosts, subject=kind)
 
 
 def _barriers(node: Object) -> list[Object]:
@@ -121,15 +130,16 @@ def _no_schedulable_node(barriers: dict[str, list[Object]]) -> Problem:
     """Name the fix for the node that is closest to accepting pods. The cluster itself works, so only warn."""
     name = min(barriers, key=lambda each: (len(barriers[each]), barriers[each][0]["key"] != _CORDONED))
     keys = [each["key"] for each in barriers[name]]
-    commands = [
-        f"kfctl node uncordon {name}" if key == _CORDONED else f"kfctl node taint {name} {key}-" for key in keys
+    todo = [
+        fixes.kfctl("node", "uncordon", name) if key == _CORDONED else fixes.kfctl("node", "taint", name, f"{key}-")
+        for key in keys
     ]
     if all(map(is_role_taint, barriers[name])):
-        commands = [f"{ALLOW_WORKLOADS}    # runs pods on the control-plane hosts"]
-    commands.append("kfctl token create --role worker    # or add a worker")
+        todo = [fixes.run(*fixes.script(ALLOW_WORKLOADS), when="runs pods on the control-plane hosts")]
+    todo.append(fixes.by_hand("or add a worker", "kfctl", "token", "create", "--role", "worker"))
     message = "ordinary pods have nowhere to run: every node is tainted or cordoned"
     detail = f"{name} has the taint {' and '.join(keys)}"
-    return Problem(Reason.NO_SCHEDULABLE_NODE, message, detail, "\n".join(commands), severity="warning")
+    return Problem(Reason.NO_SCHEDULABLE_NODE, message, detail, tuple(todo), severity="warning")
 
 
 async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str]) -> list[Problem]:
@@ -145,6 +155,9 @@ async def _check_serving_requests(api: KubernetesClient, nodes: Collection[str])
         f"kubelets wait for a serving certificate: {format_names(hosts)}",
         argument(newest[hosts[0]]["metadata"]["name"]),
     )
-    command = f"kubectl describe csr {name}    # check the names\nkubectl certificate approve {name}"
+    todo = (
+        fixes.inspect("kubectl", "describe", "csr", name),
+        fixes.by_hand("if the names in the request are the node's", "kubectl", "certificate", "approve", name),
+    )
     detail = "kubectl logs and exec fail on a node that has no valid certificate"
-    return [Problem(Reason.KUBELET_CSR_PENDING, message, detail, command, hosts, "warning")]
+    return [Problem(Reason.KUBELET_CSR_PENDING, message, detail, todo, hosts, "warning")]

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from urllib.parse import urlencode
 
+from kubefort.model import fixes
 from kubefort.model.connectivity import NAMESPACE
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
@@ -55,7 +56,11 @@ def evictions(events: Sequence[Object], now: float) -> Iterator[Problem]:
             Reason.PODS_EVICTED,
             one_line(f"the kubelet has evicted {len(pods)} pod(s) within the last hour: {format_names(pods)}", 400),
             one_line(f"{duration(_age(own[0], now))} ago: {own[0].get('message', '')}", 400),
-            f"kubectl describe node {node}    # free what ran short, or set requests and limits",
+            (
+                fixes.inspect(
+                    "kubectl", "describe", "node", node, shows="free what ran short, or set requests and limits"
+                ),
+            ),
             (node,),
             "warning",
         )

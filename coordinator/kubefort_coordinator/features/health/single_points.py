@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from kubefort.errors import KubefortError
+from kubefort.model import fixes
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
@@ -67,8 +68,18 @@ def problems(pods: Iterable[Placed]) -> Iterator[Problem]:
             Reason.DNS_ON_ONE_HOST,
             f"cluster DNS depends on {min(dns)}, which has all ready CoreDNS pods",
             "Kubefort moves a pod within a minute if there are two, and another node accepts it",
-            "kubectl -n kube-system describe deployment coredns    # check the replicas and the placement\n"
-            "kubectl get nodes",
+            (
+                fixes.inspect(
+                    "kubectl",
+                    "-n",
+                    "kube-system",
+                    "describe",
+                    "deployment",
+                    "coredns",
+                    shows="check the replicas and the placement",
+                ),
+                fixes.inspect("kubectl", "get", "nodes"),
+            ),
             severity="warning",
         )
     if shared := sorted((each[0], name, len(each)) for name, each in nodes.items() if len(each) > 1 == len({*each})):
@@ -77,7 +88,11 @@ def problems(pods: Iterable[Placed]) -> Iterator[Problem]:
             Reason.WORKLOAD_ON_ONE_HOST,
             f"{len(shared)} workload(s) have all their pods on one host: {format_names([each[1] for each in shared])}",
             "; ".join((*lines, *([f"and {len(shared) - SHOWN} more"] if len(shared) > SHOWN else []))),
-            "give each a topologySpreadConstraint on kubernetes.io/hostname, or delete one of its pods so that the "
-            "scheduler places it again",
+            (
+                fixes.by_hand(
+                    "give each a topologySpreadConstraint on kubernetes.io/hostname, or delete one of its pods so that "
+                    "the scheduler places it again"
+                ),
+            ),
             severity="warning",
         )

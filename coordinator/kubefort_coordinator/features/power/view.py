@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
 
+from kubefort.model import fixes
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.fixes import Fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Absence, HostPower
 from kubefort.model.power import PowerFailure, PowerReading, PowerState
@@ -140,26 +142,26 @@ def _of_readings(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Itera
         groups.setdefault(key, {})[host.name] = reading.message if reading else ""
     for (reason, failure), messages in groups.items():
         names = (*messages,)
-        what, command = _WORDS[reason]
+        what, todo = _WORDS[reason]
         why = "\n".join(f"{name}: {messages[name]}" for name in names[:3] if messages[name])
         what = f"{format_names(names)}: {what}" if len(names) > 1 else what
-        command = command or switch.HINTS[failure]
+        todo = todo or fixes.hinted(switch.HINTS[failure])
         if failure == "login":
-            command += f"\nkfctl node power status {names[0]}    # logs in again now"
+            todo += (fixes.inspect("kfctl", "node", "power", "status", names[0], shows="logs in again now"),)
         is_error = reason in (Reason.BMC_FAILED, Reason.BMC_MISMATCH) and failure != "timeout"
-        yield Problem(reason, what, why, command, names, "error" if is_error else "warning", failure)
+        yield Problem(reason, what, why, todo, names, "error" if is_error else "warning", failure)
 
 
-_WORDS = {
-    Reason.BMC_FAILED: ("cannot read the BMC", ""),
+_WORDS: dict[Reason, tuple[str, Fixes]] = {
+    Reason.BMC_FAILED: ("cannot read the BMC", ()),
     Reason.BMC_MISMATCH: (
         "the BMC belongs to another machine, so Kubefort does not use it",
-        "correct the host's `bmc.address` in cluster.yaml, and run `kfctl apply`",
+        (fixes.by_hand("correct the host's `bmc.address` in cluster.yaml, and run `kfctl apply`"),),
     ),
-    Reason.BMC_UNVERIFIED: ("cannot verify that the BMC belongs to the host", switch.HINTS["identity"]),
+    Reason.BMC_UNVERIFIED: ("cannot verify that the BMC belongs to the host", fixes.hinted(switch.HINTS["identity"])),
     Reason.BMC_NOT_CHECKED: (
         f"the BMC was not checked within {CHECK_S:.0f} s",
-        "kfctl doctor    # continues with these hosts",
+        (fixes.inspect("kfctl", "doctor", shows="continues with these hosts"),),
     ),
 }
 
@@ -172,12 +174,14 @@ def _of_settings(coordinator: Coordinator) -> Iterator[Problem]:
     if names := tuple(host.name for host in coordinator.hosts.members() if host.bmc is None):
         what = f"fencing is enabled, but {len(names)} host(s) have no BMC"
         why = f"{format_names(names)} cannot be fenced or powered on unattended"
-        yield Problem(Reason.BMC_MISSING, what, why, switch.HINTS["no-bmc"], names, "warning")
+        yield Problem(Reason.BMC_MISSING, what, why, fixes.hinted(switch.HINTS["no-bmc"]), names, "warning")
     if coordinator.store_kind != "etcd":
         what = f"nothing can fence or power on the only coordinator's host, {coordinator.records.settings().address}"
         why = "while that host is off, no other host is fenced or powered on either"
-        command = (
-            "set that host's firmware to power on after a power loss\n"
-            "kfctl config edit    # store: etcd runs a coordinator on each of three control-plane hosts"
+        todo = (
+            fixes.by_hand("set that host's firmware to power on after a power loss"),
+            fixes.by_hand(
+                "store: etcd runs a coordinator on each of three control-plane hosts", "kfctl", "config", "edit"
+            ),
         )
-        yield Problem(Reason.COORDINATOR_NOT_POWERED, what, why, command, severity="warning")
+        yield Problem(Reason.COORDINATOR_NOT_POWERED, what, why, todo, severity="warning")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from kubefort.model import fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import ServiceAddressOverview
 from kubefort.model.service_addresses import ServiceAddress, in_pool, pool_of
@@ -175,11 +176,8 @@ def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
     """Return the lines for `kfctl doctor`, errors first."""
     progress, found = coordinator.memory(ServiceProgress), list[Problem]()
     if progress.error:
-        message, command = (
-            "changes to Services of type LoadBalancer are not applied",
-            "kfctl logs kube-apiserver --tail 50",
-        )
-        found.append(Problem(Reason.SERVICES_NOT_WATCHED, message, progress.error, command, severity="warning"))
+        message, todo = "changes to Services of type LoadBalancer are not applied", (fixes.logs("kube-apiserver"),)
+        found.append(Problem(Reason.SERVICES_NOT_WATCHED, message, progress.error, todo, severity="warning"))
     every = sorted((*faults(coordinator), *progress.problems), key=lambda each: each.severity != "error")
     found += (replace(each, message=f"Service {each.subject}: {each.message}") for each in every[:MAX_PROBLEMS])
     if (more := len(every) - MAX_PROBLEMS) > 0:

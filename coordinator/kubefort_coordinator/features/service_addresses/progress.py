@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kubefort.model import fixes
 from kubefort.model.bgp import Bgp
+from kubefort.model.fixes import Fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.service_addresses import ServiceLoadBalancer
 
-_COMMANDS = {
-    Reason.POOL_EXHAUSTED: "add addresses to serviceLoadBalancer in cluster.yaml, then: kfctl apply",
-    Reason.ADDRESS_CONFLICT: "find the machine with this MAC address\n"
-    "switch off a removed or revoked host, and uninstall a former load balancer",
-    Reason.ADDRESS_NOT_HELD: "kfctl vip status\non these nodes: journalctl -u kubefort-vip -n 50",
-    Reason.ADDRESS_HELD_TWICE: "kfctl vip status\ncheck that VRRP (IP protocol 112) passes between these nodes",
+_STATUS = fixes.inspect("kfctl", "vip", "status")
+_FIXES: dict[Reason, Fixes] = {
+    Reason.POOL_EXHAUSTED: (
+        fixes.by_hand("add addresses to serviceLoadBalancer in cluster.yaml, and run `kfctl apply`"),
+    ),
+    Reason.ADDRESS_CONFLICT: (
+        fixes.by_hand("find the machine with this MAC address"),
+        fixes.by_hand("switch off a removed or revoked host, and uninstall a former load balancer"),
+    ),
+    Reason.ADDRESS_NOT_HELD: (_STATUS, fixes.logs("kubefort-vip")),
+    Reason.ADDRESS_HELD_TWICE: (_STATUS, fixes.by_hand("check that VRRP (IP protocol 112) passes between these nodes")),
 }
 _ERRORS = (Reason.ADDRESS_CONFLICT, Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD_TWICE)
 """The other reasons are warnings: any author of a Service can cause them."""
@@ -22,8 +29,8 @@ _ERRORS = (Reason.ADDRESS_CONFLICT, Reason.ADDRESS_NOT_HELD, Reason.ADDRESS_HELD
 def problem(service: str, reason: Reason, message: str) -> Problem:
     """Return a problem for the author of a Service. `message` names no other Service, which may be another tenant's."""
     namespace, _, name = service.partition("/")
-    command = _COMMANDS.get(reason, f"kubectl describe service {name} --namespace {namespace}")
-    return Problem(reason, message, "", command, (), "error" if reason in _ERRORS else "warning", service)
+    todo = _FIXES.get(reason) or (fixes.inspect("kubectl", "describe", "service", name, "--namespace", namespace),)
+    return Problem(reason, message, "", todo, (), "error" if reason in _ERRORS else "warning", service)
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ def test_each_family_has_its_own_limit(host: Host, hosts: int, limits: dict[int,
         files.write(host.path(LIMIT.format(family)), f"{limit}\n")
     for family, check in zip(families, neighborwatch.warnings(host), strict=True):
         assert check.severity == "warning"
-        assert f"net.ipv{family}.neigh.default.gc_thresh3=" in fix_for(check, "w1")
+        assert f"net.ipv{family}.neigh.default.gc_thresh3=" in str(fix_for(check, "w1")[0])
     assert {family: int(host.path(LIMIT.format(family)).read_text()) for family in limits} == limits
 
 

@@ -7,12 +7,12 @@ import json
 import msgspec
 import pytest
 from kfctl.output.formatting import duration
-from kubefort.diagnosis.cluster import findings
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import BackupOverview, Overview
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl.fixes import findings
 from tests.support.kfctl.overviews import FINE, HOST
 
 THREE = msgspec.structs.replace(FINE, hosts=tuple(msgspec.structs.replace(HOST, name=f"cp{n}") for n in (1, 2, 3)))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 from kfctl.output.certificates import page, rows
-from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import RotateArguments
@@ -14,6 +13,7 @@ from kubefort.model.status import CertificateState, Facts, NodeStatus
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl.fixes import findings
 
 DAY = 86400.0
 NOW = 1_800_000_000.0

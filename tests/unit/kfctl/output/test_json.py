@@ -13,7 +13,9 @@ from kfctl.actions import adopt
 from kfctl.actions.adopt_config import KubeadmState
 from kfctl.cli import exit_codes
 from kfctl.local import this_host
+from kubefort.model import fixes
 from kubefort.model.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
+from kubefort.model.fixes import Fix
 from kubefort.model.health import ClusterHealth, Problem, Reason
 from kubefort.model.log import LogLine
 from kubefort.model.operation import OperationState, PhaseState, Plan
@@ -133,7 +135,7 @@ COMMANDS = {
 
 DOCUMENTS: tuple[type[msgspec.Struct], ...] = (
     *(Overview, Cluster, VirtualIP, HostOverview, NodeStatus, CertificateState, Facts, Condition, Check, VipStatus),
-    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Problem, Pending),
+    *(Event, OperationState, PhaseState, SnapshotOverview, EtcdSnapshots, Problem, Fix, Pending),
 )
 KNOWN = {frozenset(field.encode_name for field in msgspec.structs.fields(kind)): kind.__name__ for kind in DOCUMENTS}
 
@@ -206,7 +208,9 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
     backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
     fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
-    fake.health = ClusterHealth((Problem(Reason.DNS_TIMEOUT, "no DNS", "no response", "ip route", ("cp1",)),))
+    fake.health = ClusterHealth(
+        (Problem(Reason.DNS_TIMEOUT, "no DNS", "no response", (fixes.shell("ip route", host="cp1"),), ("cp1",)),)
+    )
     fake.states = [operation("succeeded", warnings=("a warning",))]
     fake.plan = Plan(tuple(fake.states), ("components.etcd.extraArgs: {} becomes {}",))
     fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}

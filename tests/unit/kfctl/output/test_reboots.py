@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from kfctl.output.status import hosts
 from kubefort.config.validation import validate
-from kubefort.diagnosis.cluster import findings
 from kubefort.model.cluster import Cluster, RebootSchedule
 from kubefort.model.operation import OperationState, OperationStatus
 from kubefort.model.overview import Overview
 from kubefort.model.status import Facts
 from msgspec.structs import replace
 
+from tests.support.kfctl.fixes import findings
 from tests.support.kfctl.overviews import host, overview
 
 

@@ -6,7 +6,6 @@ from typing import Any
 import msgspec
 import pytest
 from kfctl.output.vip import document, page
-from kubefort.diagnosis.cluster import findings
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import VipMoveArguments
 from kubefort.model.overview import HostOverview, Overview
@@ -16,6 +15,7 @@ from kubefort.model.vip_status import status_of
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl.fixes import findings
 from tests.support.vip.status import ACTIVE, BACKUP
 
 

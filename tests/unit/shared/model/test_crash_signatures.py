@@ -6,6 +6,7 @@ import re
 
 import pytest
 from kubefort.model.crash_signatures import MAX_LINE_LENGTH, SIGNATURES, explain, termination_log
+from kubefort.model.fixes import filled
 
 from tests.support.paths import REPOSITORY
 
@@ -136,7 +137,7 @@ def test_reference_page_matches_the_table(request: pytest.FixtureRequest) -> Non
 
     rows = [
         f"| {', '.join(cause.components)} | `{cell(cause.pattern)}` | {cell(cause.summary)} | "
-        + "<br>".join(f"`{cell(line)}`" for line in cause.command.format(host="HOST").splitlines())
+        + "<br>".join(f"`{cell(str(fix))}`" for fix in filled(cause.fixes, host="HOST"))
         + " |\n"
         for cause in SIGNATURES
     ]
@@ -151,4 +152,4 @@ def test_reference_page_matches_the_table(request: pytest.FixtureRequest) -> Non
 def test_every_signature_has_a_valid_pattern_command_and_source() -> None:
     for cause in SIGNATURES:
         re.compile(cause.pattern)
-        assert all((cause.command, cause.source)), cause
+        assert all((cause.fixes, cause.source)), cause

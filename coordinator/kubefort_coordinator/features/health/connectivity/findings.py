@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from kubefort.model import fixes
 from kubefort.model.connectivity import Step
+from kubefort.model.fixes import Fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import duration
 
@@ -15,16 +17,35 @@ from kubefort_coordinator.core.util.text import format_names
 RECENT_S = 30.0
 """An older result says how old it is."""
 
-_ROUTES = "on {host}: ip route; nft list ruleset    # check the routes to pods, and the firewalls on the way"
-_PROXY = "kubectl -n kube-system get pods -l k8s-app=kube-proxy -o wide    # read the log of the one on {host}"
-_DNS = "kubectl -n kube-system logs -l k8s-app=kube-dns"
-_RUNTIME = "on {host}: correct what the kubelet's error names\nkfctl logs containerd --host {host} --tail 50"
-_CONTROL_PLANE = (
-    "kubectl get validatingwebhookconfigurations,mutatingwebhookconfigurations    # repair or delete one that fails\n"
-    "kfctl logs kube-scheduler --tail 50\nkfctl logs kube-controller-manager --tail 50"
+_ROUTES = (fixes.shell("ip route; nft list ruleset", "check the routes to pods, and the firewalls on the way"),)
+_PROXY = (
+    fixes.inspect(
+        "kubectl",
+        "-n",
+        "kube-system",
+        "get",
+        "pods",
+        "-l",
+        "k8s-app=kube-proxy",
+        "-o",
+        "wide",
+        shows="read the log of the one on {host}",
+    ),
 )
-_STEPS: Mapping[Step, tuple[Reason, str, str, str]] = {
-    # the reason, what is tried, what is wrong if that fails, and what to run
+_DNS = (fixes.inspect("kubectl", "-n", "kube-system", "logs", "-l", "k8s-app=kube-dns"),)
+_RUNTIME = (fixes.by_hand("correct what the kubelet's error names", host="{host}"), fixes.logs("containerd", "{host}"))
+_CONTROL_PLANE = (
+    fixes.inspect(
+        "kubectl",
+        "get",
+        "validatingwebhookconfigurations,mutatingwebhookconfigurations",
+        shows="repair or delete one that fails",
+    ),
+    fixes.logs("kube-scheduler"),
+    fixes.logs("kube-controller-manager"),
+)
+_STEPS: Mapping[Step, tuple[Reason, str, str, Fixes]] = {
+    # the reason, what is tried, what is wrong if that fails, and what to do
     "create": (Reason.POD_NOT_CREATED, "new pods", "new pods or Services cannot be created", _CONTROL_PLANE),
     "start": (Reason.POD_CANNOT_START, "the start of a pod", "a new pod does not start on {}", _RUNTIME),
     "pod": (Reason.POD_UNREACHABLE, "traffic between pods", "pods on {} are cut off from other nodes", _ROUTES),
@@ -61,17 +82,16 @@ def problems(results: Mapping[str, Result], now: float, *, unchecked: bool = Tru
 def problem(faults: Mapping[str, Fault], suffix: str = "") -> Problem:
     """Return the finding for nodes that have the same fault, with the details of the first."""
     host, fault = next(iter(faults.items()))
-    reason, tried, wrong, command = _STEPS[fault.step]
+    reason, tried, wrong, todo = _STEPS[fault.step]
     names, hosts = format_names([*faults]), () if fault.step == "create" else tuple(faults)
     detail = (f"on {host}, {fault.cause}; " if fault.cause else "") + fault.detail + suffix
     if fault.kind != "failed":
-        command = "kfctl doctor    # check again" if fault.kind == "slow" else "nothing, if that is intended"
+        again = fixes.inspect("kfctl", "doctor", shows="check again")
+        todo = (again if fault.kind == "slow" else fixes.by_hand("nothing, if that is intended"),)
         what = f"not checked on {names}: {tried}"
-        return Problem(Reason.CONNECTIVITY_NOT_CHECKED, what, detail, command, hosts, "warning", fault.step)
-    commands = (
-        ["on {host}: remove the cause that is named above"] if fault.cause and fault.step != "service" else [command]
-    )
-    commands += ["kfctl node drain {host}    # meanwhile, moves its pods to other nodes"] if len(hosts) == 1 else []
-    return Problem(
-        reason, wrong.format(names), detail, "\n".join(commands).format(host=host), hosts, subject=fault.step
-    )
+        return Problem(Reason.CONNECTIVITY_NOT_CHECKED, what, detail, todo, hosts, "warning", fault.step)
+    if fault.cause and fault.step != "service":
+        todo = (fixes.by_hand("remove the cause that is named above", host="{host}"),)
+    if len(hosts) == 1:  # a drain repairs nothing
+        todo += (fixes.by_hand("meanwhile, moves its pods to other nodes", "kfctl", "node", "drain", "{host}"),)
+    return Problem(reason, wrong.format(names), detail, fixes.filled(todo, host=host), hosts, subject=fault.step)

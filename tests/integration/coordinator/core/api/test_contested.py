@@ -80,7 +80,7 @@ async def test_second_agent_is_an_error_until_the_host_is_revoked(running: Runni
     await world.start()
     (found,) = (each for each in findings(await seen(world)) if each.host == "w-1")
     assert (found.reason, found.severity) == ("IdentityContested", "error")
-    assert found.command.splitlines()[0] == "kfctl node revoke w-1"
+    assert (found.fixes[0].arguments, found.fixes[0].destructive) == (("kfctl", "node", "revoke", "w-1"), True)
 
     async with world.control() as stub:
         await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-1"))

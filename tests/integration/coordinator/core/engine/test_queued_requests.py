@@ -41,6 +41,7 @@ from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running, arguments, serving
 from tests.support.coordinator.upgrade import pod
 from tests.support.coordinator.world import LONG
+from tests.support.kfctl.fixes import commands
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -226,7 +227,7 @@ async def test_a_failed_operation_visibly_holds_the_rest_until_it_is_resumed(clu
     row = (await finish(listed))[1].splitlines()[-1].split()
     assert (row[0], "queued" in row, failed.id in row) == (queued.id, True, True)
     (blocked,) = [each for each in json.loads((await finish(doctor))[1]) if each["reason"] == "OperationBlocked"]
-    assert f"kfctl operation resume {failed.id}" in blocked["command"]
+    assert f"kfctl operation resume {failed.id}" in commands(blocked, "run")
     pods.clear()
     code, output = await finish(await cluster.kfctl("operation", "resume", failed.id))
     assert (code, cluster.statuses()) == (0, ["succeeded"] * 2), output

@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.diagnosis.cluster import findings
 from kubefort.model.health import HostHealth, Problem
 from kubefort.model.operation import ApplyArguments
 from kubefort.model.status import Check, Condition
@@ -20,6 +19,7 @@ from kubefort_coordinator.features.deleted_nodes import controller as deleted_no
 
 from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.running import Running, events
+from tests.support.kfctl.fixes import findings
 
 GONE = {"namespace": "shop", "name": "gone"}
 

@@ -11,7 +11,6 @@ import msgspec
 import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.diagnosis.cluster import findings
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import HostEntry
 from kubefort.model.connectivity import NAMESPACE
@@ -29,6 +28,7 @@ from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import pod as replica
+from tests.support.kfctl.fixes import findings
 from tests.support.waiting import until
 
 HOSTS = (HostEntry("cp-1", "control-plane"), *(HostEntry(f"w-{n}", "worker") for n in (1, 2, 3)))

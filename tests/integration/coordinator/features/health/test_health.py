@@ -12,7 +12,6 @@ from kfctl.actions.join import needs_plugin
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output.status import hosts as hosts_table
-from kubefort.diagnosis.cluster import findings
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
 from kubefort.model.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
@@ -28,6 +27,7 @@ from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.running import Running, arguments, stored_manifests
 from tests.support.coordinator.upgrade import pod
 from tests.support.coordinator.world import LONG, World
+from tests.support.kfctl.fixes import findings
 
 HOSTS = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"))
 LOG_LINE = "Error during parsing: Unknown directive 'disable'"
