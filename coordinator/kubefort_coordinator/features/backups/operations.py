@@ -55,6 +55,8 @@ SAVE = OperationType(
     hosts=lambda arguments: (),
     phases=_phases,
     check=check,
+    # A request without a name asks for the data of now, which the stopped operation may not save again.
+    resumed_by_request=lambda stopped, _: bool(stopped.arguments.get("name") or stopped.arguments.get("file")),
 )
 
 VERIFY = OperationType(

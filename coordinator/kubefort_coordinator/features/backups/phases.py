@@ -78,6 +78,9 @@ class CopySnapshots(Phase):
             if host.snapshots != wanted:
                 coordinator.timers.reset("snapshot-copy", host.name)
                 coordinator.publisher.update_host(host.name, snapshots=wanted)
+            if coordinator.hosts.is_paused(host.name):
+                warnings.append(f"{host.name} is paused, and fetches the snapshots afterwards")
+                continue
             wait = not_converged(coordinator, host.name)
             online = coordinator.sessions.disconnected_for(host.name) <= OFFLINE_AFTER_S
             if wait and online and coordinator.timers.elapsed("snapshot-copy", host.name) < TIMEOUT_S:
