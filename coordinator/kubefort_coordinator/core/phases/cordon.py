@@ -196,9 +196,12 @@ def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
     if host.cordon and host.cordon.needs and not coordinator.connectivity.passes(host.name, host.cordon.needs):
         return True
+    session = coordinator.sessions.session(host.name)
+    seen = session.status.observed_generation if session.status else 0
+    if (host.node_upgrade or host.attempt) and seen < coordinator.publisher.generation(host.name):
+        return True  # its kubelet may still restart
     if host.reboot.step in ("pending", "done"):
         return False
-    session = coordinator.sessions.session(host.name)
     if not session.connections or session.status is None or not session.status.healthy:
         return True
     return bool(coordinator.sessions.not_converged(host.name, coordinator.publisher.generation(host.name)))

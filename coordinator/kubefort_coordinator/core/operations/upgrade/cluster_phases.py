@@ -21,7 +21,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, w
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
-from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
 
 SNAPSHOT_COUNT = 10_000
@@ -180,7 +180,19 @@ def left_in_upgrade(coordinator: Coordinator) -> list[str]:
 
 
 def leave_upgrade(coordinator: Coordinator, name: str) -> None:
-    coordinator.publisher.update_host(name, version="", node_upgrade=None, smoke_test=None, attempt=None)
+    record = coordinator.records.require_cluster()
+    version = instructed_version(record, coordinator.records.require_host(name))
+    own = "" if version == record.cluster.kubernetes_version else version
+    coordinator.publisher.update_host(name, version=own, node_upgrade=None, smoke_test=None, attempt=None)
+
+
+def instructed_version(record: ClusterRecord, host: HostRecord) -> str:
+    """Return the version in a host's spec. Only a step that has drained the host may change it."""
+    return (
+        host.node_upgrade.version
+        if host.node_upgrade and host.node_upgrade.step == "node"
+        else version_of(record, host)
+    )
 
 
 @dataclass(frozen=True)

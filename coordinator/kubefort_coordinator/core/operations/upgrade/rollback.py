@@ -189,7 +189,7 @@ class RollBackNodes(ChangeHosts):
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         if not has_switched(coordinator, host.name):
             return {}
-        return {"node_upgrade": NodeUpgradeState(plan_of(coordinator).new), "attempt": None}
+        return {"version": self.version, "node_upgrade": NodeUpgradeState(plan_of(coordinator).new), "attempt": None}
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str:
         if wait := await self._drain(coordinator, host.name):
