@@ -32,6 +32,7 @@ from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
     CompleteUpgrade,
     DistributeArtifacts,
     before_etcd,
+    instructed_version,
     leave_upgrade,
     left_in_upgrade,
     plan_of,
@@ -226,6 +227,8 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     for host in coordinator.hosts.members():
         # Record each host's version, because the cluster's version changes before the workers are upgraded.
         coordinator.publisher.update_host(host.name, version=version_of(record, host))
+        if host.node_upgrade and host.node_upgrade.version != arguments.version:  # left by an upgrade that skipped it
+            coordinator.publisher.update_host(host.name, version=instructed_version(record, host), node_upgrade=None)
 
 
 def withdraw(coordinator: Coordinator) -> None:
