@@ -435,7 +435,8 @@ class OperationState(Document, frozen=True):
     starts when `after` has succeeded, and has no phases until then.
 
     `superseded_by` is the ID of a later operation that made this stopped one history, or "". `resumable` is false if
-    this one has stopped and can no longer be resumed. Only the overview sets these two.
+    this one has stopped and can no longer be resumed, and `destructive` is true if what is left of it discards data,
+    removes a host or cuts its power. Only the overview sets these three.
 
     `earlier_phases` and `later_phases` count the phases that a summary leaves out before and after `phases`. The
     earlier ones are done. See kubefort.model.phases.
@@ -458,6 +459,7 @@ class OperationState(Document, frozen=True):
     earlier_phases: int = 0
     later_phases: int = 0
     resumable: bool = True
+    destructive: bool = False
 
 
 class Plan(Document, frozen=True):

@@ -10,6 +10,8 @@ from kubefort.model.operation import OperationState, PhaseState
 
 MANY = 100
 """An operation with more phases is summarized in overviews and in progress output."""
+GATE = "gate"
+"""The name of the phase between two batches of a rollout."""
 _SLICE = 128
 
 

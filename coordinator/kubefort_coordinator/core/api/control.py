@@ -110,7 +110,7 @@ class Control(ControlServiceServicer):
         return wire.AbortOperationResponse(operation=document.encode(state))
 
     async def ResumeOperation(self, request: wire.ResumeOperationRequest, context: Any) -> wire.ResumeOperationResponse:
-        state = self._runner.resume(request.id, tuple(request.ignored_checks))
+        state = await off_loop.run(lambda: self._runner.resume(request.id, tuple(request.ignored_checks)))
         return wire.ResumeOperationResponse(operation=document.encode(state))
 
     async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:

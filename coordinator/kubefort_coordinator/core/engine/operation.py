@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 from kubefort.model.document import Document
 
@@ -15,6 +15,11 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records import OperationRecord
 
 A = TypeVar("A", bound=Document)
+Risk = Literal["none", "destructive", "refused"]
+
+
+def checked_by_phases(arguments: Document, coordinator: Coordinator) -> None:
+    """Check nothing before a resume. For an operation whose phases check what is left to do."""
 
 
 async def _nothing(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
@@ -47,6 +52,10 @@ class OperationType(Generic[A]):
         check: Raises if the operation must not start. Changes nothing. For slow work, see util.off_loop.
         begin: Updates the coordinator state in the transaction that starts the operation.
         resumed_by_request: Returns whether an identical request resumes a stopped operation, or starts a new one.
+        check_again: Replaces `check` before a resume, if the operation's own progress would make that fail.
+        resume_risk: Returns whether a resume of a stopped operation can still destroy something. It is "refused" if
+            only a new request can tell that the reason for that still exists. It is called for each overview.
+        replan: Returns the arguments for the hosts that exist now. If they differ, the operation begins again.
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
         preempts: Returns whether the new operation aborts a running one, whatever their needs are.
@@ -71,6 +80,9 @@ class OperationType(Generic[A]):
     check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     begin: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     resumed_by_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
+    check_again: Callable[[A, Coordinator], None] | None = None
+    resume_risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
+    replan: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False

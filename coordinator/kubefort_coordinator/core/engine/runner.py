@@ -12,14 +12,15 @@ from typing import Any, Literal
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
 from kubefort.model.document import Document
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.phases import GATE, current_position
 from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
-from kubefort_coordinator.core.engine.operation import Kinds, OperationType, interruption
+from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records import OperationRecord
@@ -85,7 +86,8 @@ class Runner:
             if same.state.status == "running":
                 return self.state(same.state.id)
             resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
-            if resumable and not journal.resume_blocker(self._records, same):
+            if resumable and not self._resume_blocker(same):
+                self._check_again(same)  # before anything is aborted
                 with self._records.transaction():
                     for running in filter(preempts, self._running()):
                         self.abort(running.state.id)
@@ -119,27 +121,19 @@ class Runner:
         """Resume a failed, aborted or paused operation. If given, `ignored_checks` replaces the hosts' ignored checks.
 
         If it waits for an earlier operation of its queue, resume that one and return its state.
-        Raises Refused if it has nothing left to do, or if a running operation conflicts with it.
+        Raises Refused if nothing is left to do, if its checks fail now, or if a running operation conflicts with it.
         """
         record = self._records.require_operation(id)
         if record.state.status == "running":
             return self.state(id)
-        if why := journal.resume_blocker(self._records, record):
-            raise Refused(f"cannot resume {id}: {why}", "run `kfctl operation list` to see all operations")
+        if why := self._resume_blocker(record):
+            raise Refused(f"cannot resume {id}: {why}", "if it is still needed, run the command that started it again")
         if queue.is_blocked(self._records, record):
             with self._records.transaction():
                 journal.update(self._records, record, status="queued", hint="", ended=0.0)
                 return self.resume(record.state.after, ignored_checks)
-        # The virtual IP and the load balancer backends may have changed since the operation stopped, so repeat all
-        # phases of the host at which it stopped.
-        stopped = next((phase.host for phase in record.state.phases if phase.status != "done"), "")
-        rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
-        phases = tuple(
-            phase
-            if phase.status == "done" and phase.host != (stopped or None) and phase.name not in rechecks
-            else msgspec.structs.replace(phase, status="pending", ended=0.0)
-            for phase in record.state.phases
-        )
+        self._check_again(record)
+        phases = self._phases_to_resume(record)
         for other in self._check_conflicts(record.state.kind, record.hosts):
             self.abort(other)
         with self._coordinator.publisher.transaction():
@@ -193,7 +187,8 @@ class Runner:
             msgspec.structs.replace(
                 record.state,
                 superseded_by=journal.superseded_by(record, records),
-                resumable=not journal.resume_blocker(self._records, record),
+                resumable=not self._resume_blocker(record),
+                destructive=self._risk(record) != "none",
             )
             if record.state.status in _RESUMABLE
             else self._with_waiting(record.state)
@@ -280,6 +275,41 @@ class Runner:
                 interrupted.append(running.state.id)
         return interrupted
 
+    def _risk(self, record: OperationRecord) -> Risk:
+        kind = self._kinds.get(record.state.kind)
+        return kind.resume_risk(record, self._coordinator) if kind and record.state.phases else "none"
+
+    def _resume_blocker(self, record: OperationRecord) -> str:
+        why = journal.resume_blocker(self._records, record)
+        return why or ("it is destructive, and its reason may be gone" if self._risk(record) == "refused" else "")
+
+    def _check_again(self, record: OperationRecord) -> None:
+        """Raise if an operation must not continue in the cluster as it is now."""
+        if (kind := self._kinds.get(record.state.kind)) and not (record.deferred or record.withdrawn):
+            arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+            (kind.check_again or kind.check)(arguments, self._coordinator)
+
+    def _phases_to_resume(self, record: OperationRecord) -> tuple[PhaseState, ...]:
+        """Return the phases, with those pending again whose result may be out of date.
+
+        Traffic may have shifted since the operation stopped, so these include all phases of the host at which it did.
+        A batch passes its gate again, unless its change is under way: the gate may be waiting for the rest of that.
+        """
+        phases, position = record.state.phases, current_position(record.state)
+        at = phases[position] if position < len(phases) else PhaseState("", "")
+        gate = next((each for each in reversed(phases[: position + 1]) if each.name == GATE), None)
+        rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
+        batch = at.batch or (at.host,)
+        is_under_way = any(host and (host.attempt or host.cordon) for host in map(self._records.host, batch))
+
+        def is_repeated(phase: PhaseState) -> bool:
+            is_own_gate = phase is gate and phase.batch == batch and not is_under_way
+            return phase.status != "done" or phase.host == (at.host or None) or phase.name in rechecks or is_own_gate
+
+        return tuple(
+            msgspec.structs.replace(each, status="pending", ended=0.0) if is_repeated(each) else each for each in phases
+        )
+
     def _start(self, kind: OperationType[Any], arguments: Document, state: OperationState, request: str = "") -> None:
         """Record what the operation changes when it begins, and journal it with its phases."""
         with self._coordinator.publisher.transaction():
@@ -289,7 +319,8 @@ class Runner:
             self._records.put_operation(record)
 
     def _start_deferred(self, kind: OperationType[Any], record: OperationRecord) -> None:
-        arguments = kind.resolve(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+        arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+        arguments = kind.resolve(arguments, self._coordinator)
         kind.check(arguments, self._coordinator)
         state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))
         self._start(kind, arguments, state, record.request)
@@ -298,7 +329,8 @@ class Runner:
         record = self._records.require_operation(id)
         try:
             kind = self.kind(record.state.kind)
-            if record.deferred or record.withdrawn:
+            arguments = msgspec.convert(record.arguments, kind.arguments)
+            if record.deferred or record.withdrawn or kind.replan(arguments, self._coordinator) != arguments:
                 await queue.wait_for_agents(self._coordinator)
                 await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
                 record = self._records.require_operation(id)

@@ -21,7 +21,7 @@ from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.desired.version_overrides import require_etcd_flags
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.control_plane import StartControlPlane, StartFirstControlPlane, WaitForApiServer
@@ -169,4 +169,5 @@ OPERATION_TYPE = OperationType(
     check=check,
     begin=begin,
     warnings=warnings,
+    check_again=checked_by_phases,
 )

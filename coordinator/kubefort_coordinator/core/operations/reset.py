@@ -28,7 +28,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import balanced
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import cordon
@@ -380,6 +380,16 @@ def ended(coordinator: Coordinator) -> None:
             coordinator.publisher.update_host(host.name, leaving=False)
 
 
+def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
+    """Let a removal finish once the host has lost something. Until then, a host that has returned must be kept."""
+    host = coordinator.records.host(stopped.hosts[0])
+    removed = any(each.name == RemoveEtcdMember.name and each.status == "done" for each in stopped.state.phases)
+    if host is None or host.stage == "absent" or (removed and host.etcd is not None):
+        return "none"
+    was_given_up = stopped.arguments.get("force") or stopped.arguments.get("successor")
+    return "refused" if was_given_up and coordinator.sessions.session(host.name).connections else "destructive"
+
+
 def title(arguments: ResetArguments) -> str:
     if arguments.successor:
         return f"Replace {arguments.host} with {arguments.successor}"
@@ -399,4 +409,6 @@ OPERATION_TYPE = OperationType(
     skips_queue=skips_queue,
     ended=ended,
     warnings=warnings,
+    check_again=checked_by_phases,
+    resume_risk=resume_risk,
 )

@@ -11,6 +11,7 @@ from typing import ClassVar
 from kubefort.errors import Unavailable
 from kubefort.model import windows
 from kubefort.model.operation import GateName, GateSettings
+from kubefort.model.phases import GATE
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import health_gates, host_health
@@ -124,7 +125,7 @@ class HealthGate(Phase):
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     uncordon: bool = False
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
-    name: ClassVar[str] = "gate"
+    name: ClassVar[str] = GATE
     deadline: ClassVar[float] = 30 * 86400.0
     guards: ClassVar[bool] = True
 

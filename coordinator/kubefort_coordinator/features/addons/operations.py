@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.features.addons import charts, content, drift, preview
@@ -118,6 +118,7 @@ OPERATION_TYPE = OperationType(
     check=_check,
     begin=_begin,
     details=_details,
+    check_again=checked_by_phases,
 )
 
 REPAIR = OperationType(
@@ -131,4 +132,5 @@ REPAIR = OperationType(
         *(RepairAddon(addon=name) for name in arguments.install),
     ),
     preemptible=lambda running, coordinator: True,
+    resumed_by_request=lambda stopped, coordinator: False,  # what it has repaired may be broken again
 )

@@ -21,7 +21,7 @@ from kubefort_coordinator.core.checks import replication, vip
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.state.records import HostRecord, Settings
@@ -250,4 +250,5 @@ OPERATION_TYPE = OperationType(
     check=check,
     preempts=lambda arguments, running, coordinator: running.state.kind == "relocate",
     warnings=warnings,
+    check_again=checked_by_phases,
 )

@@ -26,7 +26,7 @@ from kubefort_coordinator.core.checks.host_health import stability_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
@@ -232,4 +232,5 @@ OPERATION_TYPE = OperationType(
     check=check,
     begin=begin,
     warnings=bootstrap.warnings,
+    check_again=checked_by_phases,
 )

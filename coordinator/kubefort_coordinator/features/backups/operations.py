@@ -11,7 +11,7 @@ from kubefort.model.etcd_operation import (
 )
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.phases import (
@@ -57,6 +57,7 @@ SAVE = OperationType(
     check=check,
     # A request without a name asks for the data of now, which the stopped operation may not save again.
     resumed_by_request=lambda stopped, _: bool(stopped.arguments.get("name") or stopped.arguments.get("file")),
+    check_again=checked_by_phases,
 )
 
 VERIFY = OperationType(
@@ -103,6 +104,7 @@ DELETE = OperationType(
     hosts=lambda arguments: (),
     phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
     check=_check_delete,
+    resume_risk=lambda stopped, coordinator: "destructive",
 )
 
 

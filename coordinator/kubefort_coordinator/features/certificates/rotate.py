@@ -98,6 +98,12 @@ def _after(step: KeyStep, arguments: RotateArguments, rotation: Rotation) -> tup
 
 
 def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
+    """Raise InvalidInput or Refused if these keys cannot be rotated now, or have passed the step."""
+    _check_cluster(arguments, coordinator)
+    _check_step(arguments, coordinator.records.require_cluster().rotation)
+
+
+def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if these keys cannot be rotated now."""
     record = coordinator.records.require_bootstrapped_cluster()
     coordinator.terms.require_current_keys()
@@ -128,7 +134,6 @@ def check(arguments: RotateArguments, coordinator: Coordinator) -> None:
             f"{', '.join(joining)} has not finished joining",
             "wait for the join, or remove the host with `kfctl node remove`",
         )
-    _check_step(arguments, record.rotation)
     if arguments.skipped and "kubernetes" in arguments.keys:
         raise Refused(
             f"cannot skip {format_names(arguments.skipped)} in this rotation, because every host needs the new CA",
@@ -287,4 +292,5 @@ OPERATION_TYPE = OperationType(
     begin=begin,
     ended=rollout.ended,
     warnings=warnings,
+    check_again=_check_cluster,
 )

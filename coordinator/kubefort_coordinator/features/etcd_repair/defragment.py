@@ -21,4 +21,5 @@ OPERATION_TYPE = OperationType(
     hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (CompactEtcd(), DefragmentEtcd(), ClearAlarm()),
     check=check,
+    resumed_by_request=lambda stopped, coordinator: False,  # what it has repaired may be broken again
 )

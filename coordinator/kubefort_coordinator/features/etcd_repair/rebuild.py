@@ -14,11 +14,11 @@ from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
 from kubefort_coordinator.core.phases.nodes import RegisterNodes
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.etcd_repair import decision
 
 
@@ -113,6 +113,13 @@ def check(arguments: RebuildEtcdArguments, coordinator: Coordinator) -> None:
         )
 
 
+def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
+    """Refuse to retire a working member on an old --force. Without that flag, RetireEtcdMember keeps such a member."""
+    retired, joined = (each.status == "done" for each in stopped.state.phases[:2])
+    is_forced = stopped.arguments.get("force") and (joined or not retired)
+    return "refused" if is_forced and decision.may_be_alive(coordinator, stopped.hosts[0]) else "none"
+
+
 OPERATION_TYPE = OperationType(
     name="rebuild-etcd",
     arguments=RebuildEtcdArguments,
@@ -121,4 +128,6 @@ OPERATION_TYPE = OperationType(
     hosts=lambda arguments: (arguments.host,),
     phases=phases,
     check=check,
+    check_again=checked_by_phases,
+    resume_risk=resume_risk,
 )

@@ -479,4 +479,5 @@ OPERATION_TYPE = OperationType(
     warnings=warnings,
     ended=rollout.ended,
     rechecks=(CheckEndpoint.name,),
+    check_again=rollout.check,
 )

@@ -62,4 +62,5 @@ OPERATION_TYPE = OperationType(
     resolve=_resolve,
     satisfied=lambda _, coordinator: not coordinator.records.require_bootstrapped_cluster().data_problem,
     warnings=_warnings,
+    resume_risk=lambda stopped, _: "none" if stopped.state.phases[0].status == "done" else "refused",
 )

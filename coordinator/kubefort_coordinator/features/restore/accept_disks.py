@@ -73,4 +73,5 @@ OPERATION_TYPE = OperationType(
     satisfied=lambda arguments, coordinator: _missing(coordinator, arguments.host) == (),
     check=check,
     warnings=lambda arguments, coordinator: tuple(each.loss for each in _missing(coordinator, arguments.host) or ()),
+    resume_risk=lambda stopped, coordinator: "destructive",
 )

@@ -17,7 +17,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.clients.kubernetes.node_labels import lost_role_taint
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.control_plane import StartControlPlane, WaitForApiServer
 from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts
@@ -131,4 +131,5 @@ OPERATION_TYPE = OperationType(
     begin=lambda _, coordinator: etcd.new_token(coordinator),
     rechecks=(etcd.TryRestore.name,),
     ended=etcd.ended,
+    check_again=checked_by_phases,
 )

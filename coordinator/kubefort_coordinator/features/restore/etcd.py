@@ -23,7 +23,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.key_versions import versions
 from kubefort_coordinator.core.desired.render import node_of
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
 from kubefort_coordinator.core.phases.control_plane import (
@@ -35,6 +35,7 @@ from kubefort_coordinator.core.phases.control_plane import (
 from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
+from kubefort_coordinator.core.state.records import OperationRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.phases import CopySnapshots
@@ -476,6 +477,13 @@ def ended(coordinator: Coordinator) -> None:
         coordinator.timers.reset("etcd-unreachable", record.etcd_token)
 
 
+def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
+    """Let a restore finish once it has stopped etcd. Until then, it would discard all that was written meanwhile."""
+    if any(each.name == STOP_PHASE and each.started for each in stopped.state.phases):
+        return "none"
+    return "refused" if stopped.arguments.get("discard") else "destructive"  # see RequireLostQuorum
+
+
 OPERATION_TYPE = OperationType(
     name="etcd-restore",
     arguments=RestoreArguments,
@@ -490,4 +498,6 @@ OPERATION_TYPE = OperationType(
     rechecks=(TryRestore.name, RequireLostQuorum.name, LeaveEtcd.name),
     ended=ended,
     warnings=warnings,
+    check_again=checked_by_phases,
+    resume_risk=resume_risk,
 )

@@ -78,4 +78,5 @@ OPERATION_TYPE = OperationType(
     phases=lambda arguments, _: (LearnKeys(arguments.host), LearnHosts(arguments.host), ForceSync(arguments.host)),
     check=check,
     warnings=warnings,
+    resume_risk=lambda stopped, coordinator: "destructive",
 )

@@ -91,6 +91,7 @@ OPERATION_TYPE = OperationType(
     rechecks=(LeaveEtcd.name,),
     ended=ended,
     warnings=rollout.warnings,
+    check_again=rollout.check,
 )
 
 

@@ -48,7 +48,6 @@ from kubefort_coordinator.core.util.text import first_lines, format_names
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
-    _require_same_hosts(arguments, coordinator)
     if arguments.rollback:
         return rollback.phases(arguments, coordinator)
     version, ignored = arguments.version, arguments.ignored_checks
@@ -73,16 +72,13 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     return (*upgrade, CompleteUpgrade())
 
 
-def _require_same_hosts(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
-    """Raise Refused if a host joined after the upgrade started: it would be upgraded without a drain or a gate."""
-    planned = {*arguments.hosts}
-    joined = [host.name for host in coordinator.hosts.members() if host.name not in planned]
-    if joined:
-        command = "rollback" if arguments.rollback else f"apply {arguments.version}"
-        raise Refused(
-            f"{format_names(joined, 20)} joined after this upgrade started and is not part of its plan",
-            f"run `kfctl upgrade {command}` to continue with all hosts",
-        )
+def replan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeArguments:
+    """Follow joins and removals. A host that is not in the plan would be upgraded without a drain or a gate."""
+    members = dict.fromkeys(host.name for host in coordinator.hosts.members())
+    if not arguments.hosts or members.keys() == {*arguments.hosts}:
+        return arguments
+    skipped, *groups = (tuple(filter(members.__contains__, each)) for each in (arguments.skipped, *arguments.groups))
+    return msgspec.structs.replace(arguments, hosts=(*members,), skipped=skipped, groups=(*filter(None, groups),))
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
@@ -269,6 +265,7 @@ OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
     resolve=rollout.resolve,
     check=check,
     begin=begin,
+    replan=replan,
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     withdraw=withdraw,
     preempts=preempts,
