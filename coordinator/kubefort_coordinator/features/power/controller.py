@@ -217,7 +217,7 @@ class Controller:
         is_marked = coordinator.records.require_host(name).power.off_at  # until the host is seen again
         state = last.state if last and (last.state.ended > vanished if vanished else is_marked) else None
         if state and state.status in ("aborted", "paused"):
-            hint = f"run `kfctl operation resume {state.id}`, or `kfctl node power on {name}`"
+            hint = f"run `kfctl node power on {name}`, or `kfctl node fence {name}`"
             return Refusal("InOperation", f"operation {state.id} ({state.title}) was {state.status}", hint)
         if state and state.status == "succeeded" and state.id != absence.succeeded:
             absence.attempts, absence.succeeded = 0, state.id

@@ -174,4 +174,5 @@ OPERATION_TYPE = OperationType(
     warnings=lambda arguments, coordinator: tuple(
         guards.warnings(coordinator, coordinator.records.require_host(arguments.host))
     ),
+    resume_risk=operation.resume_risk,
 )

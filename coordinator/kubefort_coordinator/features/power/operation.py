@@ -10,7 +10,7 @@ from kubefort.model.power_record import PowerArguments, PowerRecord
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import OperationType, Risk
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import evidence, guards, switch
@@ -206,6 +206,16 @@ def warnings(arguments: PowerArguments, coordinator: Coordinator) -> tuple[str, 
     return () if arguments.action == "on" else tuple(guards.warnings(coordinator, host))
 
 
+def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
+    """Refuse to cut the power on an operator's old request: the host may have been repaired since."""
+    host, arguments = coordinator.records.host(stopped.hosts[0]), stopped.arguments
+    has_cycled = arguments.get("action") == "cycle" and host is not None and host.power.switched_by == stopped.state.id
+    if has_cycled or arguments.get("action") == "on":
+        return "none"
+    cuts = any(each.name == PowerOff.name for each in stopped.state.phases)
+    return "refused" if cuts and not arguments.get("unattended") else "destructive"  # those gather evidence again
+
+
 OPERATION_TYPE = OperationType(
     name=guards.POWER,
     arguments=PowerArguments,
@@ -217,4 +227,5 @@ OPERATION_TYPE = OperationType(
     check=check,
     resumed_by_request=lambda stopped, coordinator: False,
     warnings=warnings,
+    resume_risk=resume_risk,
 )
