@@ -12,6 +12,8 @@ MANY = 100
 """An operation with more phases is summarized in overviews and in progress output."""
 GATE = "gate"
 """The name of the phase between two batches of a rollout."""
+STALLED_S = 600.0
+"""A rollout that has been in one phase for this long counts as waiting."""
 _SLICE = 128
 
 
@@ -37,6 +39,14 @@ def with_phases(state: OperationState, changes: Iterable[tuple[int, PhaseState]]
 def current_position(state: OperationState) -> int:
     """Return the position of the first phase that is not done, or the number of phases."""
     return next((at for at, phase in enumerate(state.phases) if phase.status != "done"), len(state.phases))
+
+
+def only_waits(state: OperationState, now: float) -> bool:
+    """Return whether this is a rollout that is at a gate, or has stalled. It must not keep a repair from running."""
+    at = next((phase for phase in state.phases if phase.status == "running"), None)
+    if at is None or not (at.name == GATE or now - at.started > STALLED_S):
+        return False
+    return any(phase.name == GATE for phase in state.phases)
 
 
 def summarized(state: OperationState, around: int = 5) -> OperationState:

@@ -7,6 +7,7 @@ from datetime import datetime, timezone
 
 from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.phases import only_waits
 from kubefort.model.spec import Stage
 
 from kubefort_coordinator.core.desired.render import reaches, running_version
@@ -35,9 +36,17 @@ class HostQueries:
         return host is not None and host.role != CONTROL_PLANE
 
     def are_changing(self) -> bool:
-        """Return whether an operation is running that automatic repairs wait for: any but the join of a worker."""
+        """Return whether an operation is running, other than the join of a worker."""
         running = (each for each in self._records.operations() if each.state.status == "running")
         return not all(map(self.is_worker_join, running))
+
+    def are_busy(self) -> bool:
+        """Return whether automatic repairs must wait. Unlike `are_changing`, ignore drains and rollouts that wait."""
+        running = (each for each in self._records.operations() if each.state.status == "running" and not each.deferred)
+        return not all(
+            self.is_worker_join(each) or each.state.kind == "drain" or only_waits(each.state, self._clock())
+            for each in running
+        )
 
     def has_version(self, name: str, version: str) -> bool:
         """Return whether a host runs this Kubernetes version. A host keeps its old version until its upgrade ends."""

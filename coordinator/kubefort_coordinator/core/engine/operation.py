@@ -45,6 +45,7 @@ class OperationType(Generic[A]):
         hosts: Returns the hosts that the operation affects.
         phases: Returns the phases, in order.
         needs: What it needs to itself, which decides what may run at the same time.
+        repairs: Whether a rollout that only waits gives way to it, as it does to every operation that is short.
         precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
         live_check: Does the work of `check` and `satisfied` that requires a query, for an operator's request.
         resolve: Returns the arguments to journal, with the hosts and their order filled in. Changes nothing.
@@ -73,6 +74,7 @@ class OperationType(Generic[A]):
     hosts: Callable[[A], tuple[str, ...]]
     phases: Callable[[A, Coordinator], tuple[Phase, ...]]
     needs: Needs = NOTHING
+    repairs: bool = False
     precheck: Callable[[Coordinator], Awaitable[None]] = _ready
     live_check: Callable[[A, Coordinator], Awaitable[bool]] = _needed
     resolve: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments

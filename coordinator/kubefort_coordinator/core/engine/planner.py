@@ -6,16 +6,19 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Generic
 
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.document import Document, encode
 from kubefort.model.operation import OperationState, PhaseState, Plan
+from kubefort.model.phases import only_waits
 from kubefort.model.text import printable_lines
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine.concurrency import interruption
 from kubefort_coordinator.core.engine.operation import A
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import OperationRecord
@@ -92,6 +95,10 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
     if running := next((each for each in earlier if each.state.status == "running"), None):
         id = running.state.id
         if running.request != request:
+            if only_waits(running.state, coordinator.clock()):
+                steps = planner.plan(arguments, coordinator)
+                if beside := _start_beside(running, steps, requested_by, runner, coordinator):
+                    return beside
             raise Refused(
                 f"another operation is running for a different request: {running.state.title} ({id})",
                 f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
@@ -105,6 +112,26 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
                 queue.drop_after(coordinator, record.state.after, replanned)
         first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
     return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings)
+
+
+def _start_beside(
+    running: OperationRecord, steps: Steps, requested_by: str, runner: Runner, coordinator: Coordinator
+) -> Plan | None:
+    """Start the first operations, such as turning fencing off, as far as they do not conflict with a waiting one."""
+    needs = runner.kind(running.state.kind).needs
+    free = (
+        *takewhile(
+            lambda step: interruption(needs, runner.kind(step[0]).needs, same_host=True) == "concurrent",
+            steps.operations,
+        ),
+    )
+    if not free:
+        return None
+    with coordinator.publisher.transaction():
+        first = _journal(Steps(free), "", requested_by, runner, coordinator)
+    left = ", ".join(runner.kind(name).title(step) for name, step in steps.operations[len(free) :])
+    warning = f"not started while {running.state.id} is running: {left}; run the command again afterwards"
+    return Plan(_states(runner, coordinator, first), steps.differences, (*steps.warnings, *([warning] if left else [])))
 
 
 def _journal(steps: Steps, request: str, requested_by: str, runner: Runner, coordinator: Coordinator) -> str:

@@ -13,13 +13,14 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
 from kubefort.model.document import Document
 from kubefort.model.operation import OperationState, PhaseState
-from kubefort.model.phases import GATE, current_position
+from kubefort.model.phases import GATE, current_position, only_waits
 from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine.concurrency import Time
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
@@ -139,7 +140,7 @@ class Runner:
         with self._coordinator.publisher.transaction():
             # Reinsert the record so that it sorts last, after the operations that are already running.
             self._records.delete_operation(id)
-            record = msgspec.structs.replace(record, pausing=False)
+            record = msgspec.structs.replace(record, pausing=False, gave_way=False)
             journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
             for host in record.hosts if ignored_checks else ():
                 if self._records.host(host) is not None:
@@ -221,6 +222,7 @@ class Runner:
             while True:
                 seen = changed.count
                 self._collect()
+                self._give_way()
                 for record in self._running():
                     if record.state.id not in self._tasks and self._ahead(record) is None:
                         task = asyncio.create_task(self._execute(record.state.id), name=record.state.id)
@@ -243,6 +245,35 @@ class Runner:
                     task.result()
                 self._trimmer.request()
 
+    def _give_way(self) -> None:
+        """Move each rollout that only waits behind the repairs that wait for it. It continues as after a resume."""
+        running = self._running()
+        for record in [each for at, each in enumerate(running) if self._holds_up_repair(each, running[at + 1 :])]:
+            if task := self._tasks.get(record.state.id):
+                task.cancel()
+            with self._records.transaction():
+                self._records.delete_operation(record.state.id)
+                moved = msgspec.structs.replace(record, gave_way=True)
+                journal.update(self._records, moved, phases=self._phases_to_resume(record))
+
+    def _holds_up_repair(self, record: OperationRecord, later: list[OperationRecord]) -> bool:
+        queued = (each for each in later if each.state.id not in self._tasks and not each.gave_way)
+        return any(self._gives_way(record, each.state.kind) and self._conflict(record, each) for each in queued)
+
+    def _gives_way(self, running: OperationRecord, kind_name: str) -> bool:
+        """Return whether `running` is a rollout that only waits, and an operation of this kind may go first."""
+        own, new = self._kinds.get(running.state.kind), self._kinds.get(kind_name)
+        if not own or not new or own is new or own.needs.lasts < Time.HOURS or own.needs.yields_to is None:
+            return False
+        if new.needs.lasts == Time.HOURS and not new.repairs:
+            return False
+        is_queued = running.gave_way or (running.state.id not in self._tasks and self._ahead(running) is not None)
+        return is_queued or only_waits(running.state, self._coordinator.clock())
+
+    def _conflict(self, first: OperationRecord, second: OperationRecord) -> bool:
+        same_host = bool(set(first.hosts) & set(second.hosts))
+        return self._policy(first.state.kind, second.state.kind, same_host=same_host) != "concurrent"
+
     def _ahead(self, record: OperationRecord) -> OperationState | None:
         """Return the operation that must finish before this one can start, if any."""
         for other in self._running():
@@ -250,8 +281,7 @@ class Runner:
                 return None
             if (kind := self._kinds.get(record.state.kind)) and kind.skips_queue(record, other):
                 continue
-            same_host = bool(set(other.hosts) & set(record.hosts))
-            if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "concurrent":
+            if self._conflict(other, record):
                 return other.state
         return None
 
@@ -265,6 +295,8 @@ class Runner:
             what = (
                 "interrupt" if preempts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
             )
+            if what == "refuse" and self._gives_way(running, kind_name):
+                continue
             kind = self._kinds.get(running.state.kind)
             if what == "refuse" and not (kind and kind.preemptible(running, self._coordinator)):
                 raise Refused(
@@ -334,6 +366,10 @@ class Runner:
                 await queue.wait_for_agents(self._coordinator)
                 await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
                 record = self._records.require_operation(id)
+            if record.gave_way:
+                await off_loop.run(partial(self._check_again, record))
+                record = msgspec.structs.replace(self._records.require_operation(id), gave_way=False)
+                self._records.put_operation(record)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
                 # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.

@@ -163,7 +163,7 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
         return None
     states = [each.state for each in coordinator.records.operations()]
     recent = [each for each in states if each.kind == REPAIR and 0 <= coordinator.clock() - each.ended < RETRY_AFTER_S]
-    if any(each.status == "running" for each in states):
+    if coordinator.hosts.are_busy():
         return None
     coordinator.timers.reset("addon-check", "")
     coordinator.timers.elapsed("addon-check", "")

@@ -133,4 +133,5 @@ REPAIR = OperationType(
     ),
     preemptible=lambda running, coordinator: True,
     resumed_by_request=lambda stopped, coordinator: False,  # what it has repaired may be broken again
+    repairs=True,
 )

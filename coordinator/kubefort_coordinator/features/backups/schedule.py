@@ -40,14 +40,14 @@ def snapshot_due(coordinator: Coordinator) -> bool:
 
 
 def backup_due(coordinator: Coordinator) -> bool:
-    """Return whether snapshots are backups, the last backup is out of date, and no operation is running."""
+    """Return whether snapshots are backups, the last backup is out of date, and no operation is at work."""
     record, now = coordinator.records.cluster(), coordinator.clock()
     settings = record.cluster.etcd_snapshots if record is not None and record.bootstrapped else None
     if settings is None or not settings.recipients or not settings.interval_hours:
         return False
     states = [each.state for each in coordinator.records.operations()]
     tries = [each for each in states if (each.kind, each.requested_by) == ("etcd-snapshot", "scheduler")]
-    if any(each.status == "running" for each in states):
+    if coordinator.hosts.are_busy():
         return False
     if tries and 0 <= now - tries[-1].ended < (RETRY_AFTER_S if tries[-1].error else BACKUP_AFTER_S):
         return False

@@ -88,7 +88,7 @@ def restart_controller_managers(coordinator: Coordinator) -> bool:
         time = session.status.facts.time if session.status else 0.0
         if time and session.latest_time - time > MAX_CLOCK_SKEW_S >= abs(time - session.last_seen):
             corrected[host.name] = session
-    if not corrected or coordinator.hosts.are_changing():
+    if not corrected or coordinator.hosts.are_busy():
         return False
     with coordinator.publisher.transaction():
         for host in coordinator.hosts.control_planes():

@@ -75,4 +75,5 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     check=check,
     begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock()),
+    repairs=True,
 )

@@ -57,7 +57,7 @@ def reported(coordinator: Coordinator) -> dict[str, MemberHealth]:
 
 
 def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
-    """Return the arguments to rebuild a member, if one needs it and no other operation is running.
+    """Return the arguments to rebuild a member, if one needs it and no other operation is at work.
 
     A member needs it if its data is unusable and it can be removed safely, or if its host was offline during an etcd
     restore and so is no longer a member.
@@ -71,7 +71,7 @@ def member_to_rebuild(coordinator: Coordinator) -> RebuildEtcdArguments | None:
         if coordinator.timers.elapsed("etcd-data-lost", host.name, active=no_data) >= CONFIRM_S:
             lost.append(host.name)
     views = reported(coordinator)
-    if not lost or not views or coordinator.hosts.are_changing():
+    if not lost or not views or coordinator.hosts.are_busy():
         return None
     ids = {name: view.id for name, view in views.items()}
     free = (name for name in lost if name not in ids or not remove_blocker((*views.values(),), ids[name]))

@@ -92,7 +92,7 @@ class Controller:
         self._short_since = inf if is_steady else min(self._short_since, coordinator.monotonic() if all_open else inf)
         is_wanted = dns_placement.needs_budget(nodes) and coordinator.monotonic() - self._short_since < SHORT_S
         await _keep_budget(api, template, parse(record.cluster.kubernetes_version).minor, is_wanted=is_wanted)
-        if coordinator.hosts.are_changing() or not is_steady or rollout_status(deployment):
+        if coordinator.hosts.are_busy() or not is_steady or rollout_status(deployment):
             return False
         if await self._update(api, deployment, len(nodes)):
             return False

@@ -69,4 +69,5 @@ OPERATION_TYPE = OperationType(
     begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
     warnings=rollout.warnings,
     ended=rollout.ended,
+    repairs=True,
 )

@@ -37,7 +37,7 @@ def rotation_due(coordinator: Coordinator, max_age_s: float) -> bool:
     keys = record.service_keys
     if not (keys.exposed or keys.other or (keys.rotated and coordinator.clock() - keys.rotated >= max_age_s)):
         return False
-    return not coordinator.hosts.are_changing() and all(
+    return not coordinator.hosts.are_busy() and all(
         not coordinator.hosts.is_paused(host.name)
         and not not_converged(coordinator, host.name)
         and reported(coordinator, host.name)

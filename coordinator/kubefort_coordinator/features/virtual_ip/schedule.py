@@ -23,7 +23,7 @@ def rotation_due(coordinator: Coordinator) -> bool:
         return services
     if not services and record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
         return False
-    if coordinator.hosts.are_changing():
+    if coordinator.hosts.are_busy():
         return False
     hosts = [each.name for each in vip.candidates(coordinator)]
     if any(coordinator.hosts.is_paused(name) for name in hosts):

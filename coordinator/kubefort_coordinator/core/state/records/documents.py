@@ -424,6 +424,7 @@ class OperationRecord(Document, frozen=True):
         withdrawn: Whether it failed before it changed anything, so that resuming starts it from the beginning.
         request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
             Only "<planner>" remains after operations were removed from the queue.
+        gave_way: Whether it has let a repair go first, and has yet to check again.
         host_resumes: How often the joining host itself has resumed it.
         tolerated_problems: What was already wrong with the cluster when its rollout started.
         worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
@@ -439,3 +440,4 @@ class OperationRecord(Document, frozen=True):
     host_resumes: int = 0
     tolerated_problems: HealthBaseline | None = None
     worked: dict[str, tuple[Step, ...]] = {}
+    gave_way: bool = False
