@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from kubefort.diagnosis import hosts, releases, vip
+from kubefort.diagnosis import hosts, operations, releases, vip
 from kubefort.diagnosis.causes import DOWN, without_symptoms
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.crash_signatures import explain
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
-from kubefort.model.reboot import suspends_schedule
 from kubefort.model.text import duration
 
 FIRST_SNAPSHOT_S = 1200.0
 """The age at which a new cluster must have a snapshot. The coordinator saves the first one after ten minutes."""
-
-MAX_FAILED = 5
 
 FLEET_CA_WARNING_S = 365 * 86400.0
 
@@ -37,8 +34,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *(each for each in of_hosts if each.reason in DOWN),
         *_coordinator(overview),
         *_etcd_data(overview),
-        *_operations(overview),
-        *_blocked(overview),
+        *operations.problems(overview),
         *(each for each in of_hosts if each.reason not in DOWN),
         *_quorum(overview),
         *(overview.health.problems if overview.health else ()),
@@ -47,7 +43,8 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *vip.problems(overview),
         *_snapshots(overview),
         *_backup(overview),
-        *_reboots(overview),
+        *operations.unfinished(overview),
+        *operations.reboots(overview),
         *_fleet_ca(overview),
         *_even_members(overview),
         *(_single_endpoint(overview) if advice else ()),
@@ -182,24 +179,6 @@ def _snapshots(overview: Overview) -> Iterator[Problem]:
         yield Problem(Reason.SNAPSHOT_NOT_UPLOADED, what, why, command, severity="warning")
 
 
-def _reboots(overview: Overview) -> Iterator[Problem]:
-    """Report a stopped reboot, and the hosts that require a reboot which no schedule is going to give them."""
-    scheduled = overview.cluster is not None and bool(overview.cluster.reboot_schedule.windows)
-    again = "kfctl node reboot --all --if-required"
-    last = suspends_schedule(overview.operations)
-    if last and (scheduled or (last.status == "paused" and not last.superseded_by)):
-        what = "the reboot schedule is suspended" if scheduled else "a rolling reboot is paused"
-        why = f"{last.title} ({last.id}) has the status {last.status}" + (f": {last.error}" if last.error else "")
-        command = f"kfctl operation resume {last.id}\nor, to start again: {again}" if last.resumable else again
-        yield Problem(Reason.REBOOT_STOPPED, what, why, command, severity="warning")
-    names = next((each.hosts for each in hosts.groups(overview) if each.reason == Reason.REBOOT_REQUIRED), ())
-    if names and not scheduled and not overview.running:
-        causes = {host.name: host.status.reboot_required for host in overview.known_hosts if host.status}
-        why = "; ".join(f"{name}: {', '.join(causes[name] or ())}" for name in names[:3] if name in causes)
-        what = f"{len(names)} host(s) require a reboot"
-        yield Problem(Reason.REBOOT_REQUIRED, what, why, again, names, "warning")
-
-
 def _backup(overview: Overview) -> Iterator[Problem]:
     """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
     backup, where = overview.backup, overview.address or "the coordinator's host"
@@ -213,38 +192,6 @@ def _backup(overview: Overview) -> Iterator[Problem]:
         reasons += [f"changed since: {', '.join(backup.changed)}"] if backup.changed else []
         what = f"the backup from {duration(overview.time - backup.created)} ago is out of date"
         yield Problem(Reason.BACKUP_OUTDATED, what, "; ".join(reasons), command, severity="warning")
-
-
-def _operations(overview: Overview) -> Iterator[Problem]:
-    failed = overview.failed
-    if len(failed) > MAX_FAILED:
-        what = f"{len(failed) - MAX_FAILED} earlier operations failed"
-        yield Problem(Reason.OPERATION_FAILED, what, command="kfctl operation list")
-    for operation in sorted(failed, key=lambda o: o.created)[-MAX_FAILED:]:
-        where = next((phase.title for phase in operation.phases if phase.status == "failed"), "")
-        why = f"{where}: {operation.error}" if where else operation.error
-        commands = [operation.hint] if operation.hint else []
-        if operation.id not in operation.hint:
-            commands.append(f"kfctl operation resume {operation.id}")
-        if not operation.resumable:
-            commands = ["re-run the command that started it; this operation can no longer be resumed"]
-        commands.append(f"or, to leave things as they are: kfctl operation abort {operation.id}")
-        yield Problem(Reason.OPERATION_FAILED, f"{operation.title} failed", why, "\n".join(commands))
-
-
-def _blocked(overview: Overview) -> Iterator[Problem]:
-    """Report queued operations that wait for one that has stopped."""
-    stopped = {each.id: each for each in overview.operations if each.status in ("failed", "paused", "aborted")}
-    for operation in overview.operations:
-        if operation.status == "queued" and (before := stopped.get(operation.after)):
-            resume = f"kfctl operation resume {before.id}\nor, " if before.resumable else ""
-            yield Problem(
-                Reason.OPERATION_BLOCKED,
-                f"{operation.title} ({operation.id}) is queued and cannot start",
-                f"it waits for {before.id}, whose status is {before.status}",
-                f"{resume}to cancel it: kfctl operation abort {operation.id}",
-                severity="warning",
-            )
 
 
 def _single_endpoint(overview: Overview) -> Iterator[Problem]:

@@ -436,7 +436,8 @@ class OperationState(Document, frozen=True):
 
     `superseded_by` is the ID of a later operation that made this stopped one history, or "". `resumable` is false if
     this one has stopped and can no longer be resumed, and `destructive` is true if what is left of it discards data,
-    removes a host or cuts its power. Only the overview sets these three.
+    removes a host or cuts its power. `waiting_since` is the Unix time since which its phase has waited for something
+    that should have happened, or 0. Only the overview sets these four.
 
     `earlier_phases` and `later_phases` count the phases that a summary leaves out before and after `phases`. The
     earlier ones are done. See kubefort.model.phases.
@@ -460,6 +461,7 @@ class OperationState(Document, frozen=True):
     later_phases: int = 0
     resumable: bool = True
     destructive: bool = False
+    waiting_since: float = 0.0
 
 
 class Plan(Document, frozen=True):

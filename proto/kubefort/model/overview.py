@@ -210,6 +210,7 @@ class Overview(Document, frozen=True):
         other_hosts: The control-plane hosts and the first hosts of each group, unless they are in `hosts`.
         previous_version: The version that `kfctl upgrade rollback` would restore.
         upgrading_to: The target of an upgrade that has started and not finished, otherwise "".
+        rolling_back: That upgrade is being rolled back.
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
         store_wait: What the switch to the etcd store is waiting for, or "".
         address: The address of the coordinator that responded.
@@ -246,6 +247,7 @@ class Overview(Document, frozen=True):
     moved: bool = False
     data_problem: str = ""
     store_wait: str = ""
+    rolling_back: bool = False
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

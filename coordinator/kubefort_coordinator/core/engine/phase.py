@@ -28,10 +28,14 @@ class Done:
 
 @dataclass(frozen=True)
 class Wait:
-    """Run the phase again after the next change or `retry_after` seconds. `what` completes "waiting for ..."."""
+    """Run the phase again after the next change or `retry_after` seconds. `what` completes "waiting for ...".
+
+    A `planned` wait, such as for a maintenance window, is not a finding, however long it lasts.
+    """
 
     what: str
     retry_after: float = 5.0
+    planned: bool = False
 
 
 @dataclass(frozen=True)

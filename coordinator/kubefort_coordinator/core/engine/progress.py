@@ -15,11 +15,12 @@ class Progress:
     def __init__(self) -> None:
         self.waiting: dict[str, str] = {}
         self.position: dict[str, int] = {}
+        self.since: dict[str, float] = {}
         self._queued: dict[str, bool] = {}
         self._shown: dict[str, tuple[OperationState, str, OperationState]] = {}
 
     def forget(self, id: str) -> None:
-        for each in (self.waiting, self.position, self._queued, self._shown):
+        for each in (self.waiting, self.position, self.since, self._queued, self._shown):
             each.pop(id, None)
 
     def wait(self, id: str, what: str, *, queued: bool) -> bool:

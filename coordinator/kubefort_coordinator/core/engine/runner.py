@@ -192,7 +192,9 @@ class Runner:
                 destructive=self._risk(record) != "none",
             )
             if record.state.status in _RESUMABLE
-            else self._with_waiting(record.state)
+            else msgspec.structs.replace(
+                self._with_waiting(record.state), waiting_since=self._progress.since.get(record.state.id, 0.0)
+            )
             for record in records
         ]
 
@@ -422,9 +424,12 @@ class Runner:
                 return None
             if not isinstance(outcome, Wait):
                 self._progress.waiting.pop(id, None)
+                self._progress.since.pop(id, None)
                 return outcome
             now, queued = self._coordinator.monotonic(), self._coordinator.downloads.delays(hosts)
             end, before = end + (now - before if queued else 0), now
+            since = self._progress.since.get(id) or self._coordinator.clock()
+            self._progress.since[id] = 0.0 if outcome.planned or queued else since
             if self._progress.wait(id, outcome.what, queued=queued):
                 changed.notify()
                 seen += 1

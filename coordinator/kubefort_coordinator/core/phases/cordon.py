@@ -180,10 +180,10 @@ def _first(waits: list[str]) -> str:
 
 def orphaned(coordinator: Coordinator) -> list[str]:
     """Return the hosts that are still cordoned for an operation that is no longer running, and can be released."""
-    return [host.name for host in _left_cordoned(coordinator) if not is_away(coordinator, host)]
+    return [host.name for host in left_cordoned(coordinator) if not is_away(coordinator, host)]
 
 
-def _left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
+def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
     if coordinator.records.is_unconfirmed():
         return []
     busy = {
@@ -227,7 +227,7 @@ async def run(coordinator: Coordinator) -> None:
                     await release(coordinator, name)
                 except KubefortError as error:
                     LOG.warning("cannot uncordon node", host=name, error=error.message)
-            await stopped.wait(seen, RETRY_INTERVAL_S if _left_cordoned(coordinator) else None)
+            await stopped.wait(seen, RETRY_INTERVAL_S if left_cordoned(coordinator) else None)
             await asyncio.sleep(BATCH_DELAY_S)
     finally:
         coordinator.records.watchers.remove(watch)

@@ -143,7 +143,7 @@ class HealthGate(Phase):
         if self.hosts and all(map(self.done, self.hosts)):
             return DONE
         if opening := self._opening(coordinator):
-            return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0)
+            return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0, planned=True)
         watch, now = self.watch, coordinator.monotonic()
         if watch.begun is None:
             watch.begun = now
@@ -159,7 +159,9 @@ class HealthGate(Phase):
         if not watch.waits:
             return DONE
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
-            return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()))
+            return Wait(
+                watch.waits, max(0.0, watch.next - coordinator.monotonic()), planned=watch.healthy_since is not None
+            )
         return Pause(
             f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
             "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run "

@@ -125,5 +125,5 @@ class AwaitTokens(Phase):
         return (
             DONE
             if wait_s <= 0
-            else Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0))
+            else Wait(f"old tokens to be refreshed (up to {wait_s / 60:.0f} min)", min(wait_s, 60.0), planned=True)
         )

@@ -38,7 +38,7 @@ def test_nodes_shows_the_kernel_the_uptime_and_a_required_reboot() -> None:
         (cluster(scheduled=True), []),
         (cluster(scheduled=True, unresolved=True), ["RebootUnresolved"]),
         (cluster(scheduled=True, last="aborted"), ["RebootStopped"]),
-        (cluster(scheduled=False, last="paused"), ["RebootStopped", "RebootRequired"]),
+        (cluster(scheduled=False, last="paused"), ["OperationPaused", "RebootRequired"]),
     ],
 )
 def test_doctor_reports_the_reboots_that_will_not_happen_unattended(seen: Overview, reasons: list[str]) -> None:

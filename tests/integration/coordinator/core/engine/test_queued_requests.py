@@ -226,7 +226,7 @@ async def test_a_failed_operation_visibly_holds_the_rest_until_it_is_resumed(clu
     row = (await finish(listed))[1].splitlines()[-1].split()
     assert (row[0], "queued" in row, failed.id in row) == (queued.id, True, True)
     (blocked,) = [each for each in json.loads((await finish(doctor))[1]) if each["reason"] == "OperationBlocked"]
-    assert f"kfctl operation resume {failed.id}" in blocked["command"]
+    assert blocked["fixes"][0]["arguments"] == ["kfctl", "operation", "resume", failed.id]
     pods.clear()
     code, output = await finish(await cluster.kfctl("operation", "resume", failed.id))
     assert (code, cluster.statuses()) == (0, ["succeeded"] * 2), output
