@@ -156,6 +156,22 @@ def pause_once(monkeypatch: pytest.MonkeyPatch, phase: Any, action: Any) -> None
     monkeypatch.setattr(phase, "run", first)
 
 
+async def test_an_operators_fence_or_power_off_is_not_resumed(rack: Rack) -> None:
+    runner = rack.running.world.server.runner
+    rack.coordinator.publisher.update_host("w-1", bmc=Bmc("ipmi://192.0.2.99", "admin", "unused"))
+    for kind, arguments, resumable in (
+        (power_guards.FENCE, FenceArguments("w-1"), False),
+        (power_guards.POWER, PowerArguments("w-1", "off"), False),
+        (power_guards.POWER, PowerArguments("w-1", "cycle"), False),
+        (power_guards.POWER, PowerArguments("w-1", "on"), True),
+    ):
+        id = runner.pause(runner.begin(kind, arguments).id).id
+        assert runner.states()[-1].resumable == resumable
+        if not resumable:
+            with pytest.raises(Refused):
+                runner.resume(id)
+
+
 async def test_off_and_on_need_no_api_and_a_second_run_changes_nothing(rack: Rack) -> None:
     assert await rack.power("off") == "refused"  # no BMC
     bmc = rack.bmc()
