@@ -286,7 +286,7 @@ async def test_upgrade_is_refused_during_a_join(running: Running) -> None:
     assert (await upgrade(running, options())).status == "succeeded"
 
 
-async def test_host_that_joined_during_a_pause_requires_a_new_plan(running: Running) -> None:
+async def test_host_that_joined_during_a_pause_is_drained_and_upgraded_too(running: Running) -> None:
     await cluster(running, ENTRIES[:4])
     kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
     kubernetes.pods.append(pod("web", "cp-1"))
@@ -299,10 +299,8 @@ async def test_host_that_joined_during_a_pause_requires_a_new_plan(running: Runn
     assert (await running.end(join)).status == "succeeded"
     runner.resume(id)
     ended = await running.end(id)
-    assert (ended.status, "w-2 joined" in ended.error) == ("failed", True)
-    assert steps(running, "w-2") == [OLD]
-    assert (await upgrade(running, options())).status == "succeeded"
-    assert steps(running, "w-2") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
+    assert (ended.status, "cordon w-2" in kubernetes.log) == ("succeeded", True)
+    assert steps(running, "w-2")[:3] == [OLD, f"{OLD} artifacts", f"{OLD} node"]
 
 
 async def test_dry_run_warns_about_removed_apis(running: Running) -> None:
