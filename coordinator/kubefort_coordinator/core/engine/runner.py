@@ -12,14 +12,16 @@ from typing import Any, Literal
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe_bug
 from kubefort.model.document import Document
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import OperationState, PhaseState
+from kubefort.model.phases import GATE, current_position, only_waits
 from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
-from kubefort_coordinator.core.engine.operation import Kinds, OperationType, interruption
+from kubefort_coordinator.core.engine.concurrency import Time
+from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records import OperationRecord
@@ -85,7 +87,8 @@ class Runner:
             if same.state.status == "running":
                 return self.state(same.state.id)
             resumable = same.state.status in _RESUMABLE and kind.resumed_by_request(same, self._coordinator)
-            if resumable and not journal.resume_blocker(self._records, same):
+            if resumable and not self._resume_blocker(same):
+                self._check_again(same)  # before anything is aborted
                 with self._records.transaction():
                     for running in filter(preempts, self._running()):
                         self.abort(running.state.id)
@@ -119,33 +122,25 @@ class Runner:
         """Resume a failed, aborted or paused operation. If given, `ignored_checks` replaces the hosts' ignored checks.
 
         If it waits for an earlier operation of its queue, resume that one and return its state.
-        Raises Refused if it has nothing left to do, or if a running operation conflicts with it.
+        Raises Refused if nothing is left to do, if its checks fail now, or if a running operation conflicts with it.
         """
         record = self._records.require_operation(id)
         if record.state.status == "running":
             return self.state(id)
-        if why := journal.resume_blocker(self._records, record):
-            raise Refused(f"cannot resume {id}: {why}", "run `kfctl operation list` to see all operations")
+        if why := self._resume_blocker(record):
+            raise Refused(f"cannot resume {id}: {why}", "if it is still needed, run the command that started it again")
         if queue.is_blocked(self._records, record):
             with self._records.transaction():
                 journal.update(self._records, record, status="queued", hint="", ended=0.0)
                 return self.resume(record.state.after, ignored_checks)
-        # The virtual IP and the load balancer backends may have changed since the operation stopped, so repeat all
-        # phases of the host at which it stopped.
-        stopped = next((phase.host for phase in record.state.phases if phase.status != "done"), "")
-        rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
-        phases = tuple(
-            phase
-            if phase.status == "done" and phase.host != (stopped or None) and phase.name not in rechecks
-            else msgspec.structs.replace(phase, status="pending", ended=0.0)
-            for phase in record.state.phases
-        )
+        self._check_again(record)
+        phases = self._phases_to_resume(record)
         for other in self._check_conflicts(record.state.kind, record.hosts):
             self.abort(other)
         with self._coordinator.publisher.transaction():
             # Reinsert the record so that it sorts last, after the operations that are already running.
             self._records.delete_operation(id)
-            record = msgspec.structs.replace(record, pausing=False)
+            record = msgspec.structs.replace(record, pausing=False, gave_way=False)
             journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
             for host in record.hosts if ignored_checks else ():
                 if self._records.host(host) is not None:
@@ -193,10 +188,13 @@ class Runner:
             msgspec.structs.replace(
                 record.state,
                 superseded_by=journal.superseded_by(record, records),
-                resumable=not journal.resume_blocker(self._records, record),
+                resumable=not self._resume_blocker(record),
+                destructive=self._risk(record) != "none",
             )
             if record.state.status in _RESUMABLE
-            else self._with_waiting(record.state)
+            else msgspec.structs.replace(
+                self._with_waiting(record.state), waiting_since=self._progress.since.get(record.state.id, 0.0)
+            )
             for record in records
         ]
 
@@ -226,6 +224,7 @@ class Runner:
             while True:
                 seen = changed.count
                 self._collect()
+                self._give_way()
                 for record in self._running():
                     if record.state.id not in self._tasks and self._ahead(record) is None:
                         task = asyncio.create_task(self._execute(record.state.id), name=record.state.id)
@@ -248,6 +247,35 @@ class Runner:
                     task.result()
                 self._trimmer.request()
 
+    def _give_way(self) -> None:
+        """Move each rollout that only waits behind the repairs that wait for it. It continues as after a resume."""
+        running = self._running()
+        for record in [each for at, each in enumerate(running) if self._holds_up_repair(each, running[at + 1 :])]:
+            if task := self._tasks.get(record.state.id):
+                task.cancel()
+            with self._records.transaction():
+                self._records.delete_operation(record.state.id)
+                moved = msgspec.structs.replace(record, gave_way=True)
+                journal.update(self._records, moved, phases=self._phases_to_resume(record))
+
+    def _holds_up_repair(self, record: OperationRecord, later: list[OperationRecord]) -> bool:
+        queued = (each for each in later if each.state.id not in self._tasks and not each.gave_way)
+        return any(self._gives_way(record, each.state.kind) and self._conflict(record, each) for each in queued)
+
+    def _gives_way(self, running: OperationRecord, kind_name: str) -> bool:
+        """Return whether `running` is a rollout that only waits, and an operation of this kind may go first."""
+        own, new = self._kinds.get(running.state.kind), self._kinds.get(kind_name)
+        if not own or not new or own is new or own.needs.lasts < Time.HOURS or own.needs.yields_to is None:
+            return False
+        if new.needs.lasts == Time.HOURS and not new.repairs:
+            return False
+        is_queued = running.gave_way or (running.state.id not in self._tasks and self._ahead(running) is not None)
+        return is_queued or only_waits(running.state, self._coordinator.clock())
+
+    def _conflict(self, first: OperationRecord, second: OperationRecord) -> bool:
+        same_host = bool(set(first.hosts) & set(second.hosts))
+        return self._policy(first.state.kind, second.state.kind, same_host=same_host) != "concurrent"
+
     def _ahead(self, record: OperationRecord) -> OperationState | None:
         """Return the operation that must finish before this one can start, if any."""
         for other in self._running():
@@ -255,8 +283,7 @@ class Runner:
                 return None
             if (kind := self._kinds.get(record.state.kind)) and kind.skips_queue(record, other):
                 continue
-            same_host = bool(set(other.hosts) & set(record.hosts))
-            if self._policy(other.state.kind, record.state.kind, same_host=same_host) != "concurrent":
+            if self._conflict(other, record):
                 return other.state
         return None
 
@@ -270,6 +297,8 @@ class Runner:
             what = (
                 "interrupt" if preempts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
             )
+            if what == "refuse" and self._gives_way(running, kind_name):
+                continue
             kind = self._kinds.get(running.state.kind)
             if what == "refuse" and not (kind and kind.preemptible(running, self._coordinator)):
                 raise Refused(
@@ -280,6 +309,41 @@ class Runner:
                 interrupted.append(running.state.id)
         return interrupted
 
+    def _risk(self, record: OperationRecord) -> Risk:
+        kind = self._kinds.get(record.state.kind)
+        return kind.resume_risk(record, self._coordinator) if kind and record.state.phases else "none"
+
+    def _resume_blocker(self, record: OperationRecord) -> str:
+        why = journal.resume_blocker(self._records, record)
+        return why or ("it is destructive, and its reason may be gone" if self._risk(record) == "refused" else "")
+
+    def _check_again(self, record: OperationRecord) -> None:
+        """Raise if an operation must not continue in the cluster as it is now."""
+        if (kind := self._kinds.get(record.state.kind)) and not (record.deferred or record.withdrawn):
+            arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+            (kind.check_again or kind.check)(arguments, self._coordinator)
+
+    def _phases_to_resume(self, record: OperationRecord) -> tuple[PhaseState, ...]:
+        """Return the phases, with those pending again whose result may be out of date.
+
+        Traffic may have shifted since the operation stopped, so these include all phases of the host at which it did.
+        A batch passes its gate again, unless its change is under way: the gate may be waiting for the rest of that.
+        """
+        phases, position = record.state.phases, current_position(record.state)
+        at = phases[position] if position < len(phases) else PhaseState("", "")
+        gate = next((each for each in reversed(phases[: position + 1]) if each.name == GATE), None)
+        rechecks = kind.rechecks if (kind := self._kinds.get(record.state.kind)) else ()
+        batch = at.batch or (at.host,)
+        is_under_way = any(host and (host.attempt or host.cordon) for host in map(self._records.host, batch))
+
+        def is_repeated(phase: PhaseState) -> bool:
+            is_own_gate = phase is gate and phase.batch == batch and not is_under_way
+            return phase.status != "done" or phase.host == (at.host or None) or phase.name in rechecks or is_own_gate
+
+        return tuple(
+            msgspec.structs.replace(each, status="pending", ended=0.0) if is_repeated(each) else each for each in phases
+        )
+
     def _start(self, kind: OperationType[Any], arguments: Document, state: OperationState, request: str = "") -> None:
         """Record what the operation changes when it begins, and journal it with its phases."""
         with self._coordinator.publisher.transaction():
@@ -289,7 +353,8 @@ class Runner:
             self._records.put_operation(record)
 
     def _start_deferred(self, kind: OperationType[Any], record: OperationRecord) -> None:
-        arguments = kind.resolve(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+        arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
+        arguments = kind.resolve(arguments, self._coordinator)
         kind.check(arguments, self._coordinator)
         state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))
         self._start(kind, arguments, state, record.request)
@@ -298,10 +363,15 @@ class Runner:
         record = self._records.require_operation(id)
         try:
             kind = self.kind(record.state.kind)
-            if record.deferred or record.withdrawn:
+            arguments = msgspec.convert(record.arguments, kind.arguments)
+            if record.deferred or record.withdrawn or kind.replan(arguments, self._coordinator) != arguments:
                 await queue.wait_for_agents(self._coordinator)
                 await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
                 record = self._records.require_operation(id)
+            if record.gave_way:
+                await off_loop.run(partial(self._check_again, record))
+                record = msgspec.structs.replace(self._records.require_operation(id), gave_way=False)
+                self._records.put_operation(record)
             phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
             if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
                 # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
@@ -354,9 +424,12 @@ class Runner:
                 return None
             if not isinstance(outcome, Wait):
                 self._progress.waiting.pop(id, None)
+                self._progress.since.pop(id, None)
                 return outcome
             now, queued = self._coordinator.monotonic(), self._coordinator.downloads.delays(hosts)
             end, before = end + (now - before if queued else 0), now
+            since = self._progress.since.get(id) or self._coordinator.clock()
+            self._progress.since[id] = 0.0 if outcome.planned or queued else since
             if self._progress.wait(id, outcome.what, queued=queued):
                 changed.notify()
                 seen += 1

@@ -180,10 +180,10 @@ def _first(waits: list[str]) -> str:
 
 def orphaned(coordinator: Coordinator) -> list[str]:
     """Return the hosts that are still cordoned for an operation that is no longer running, and can be released."""
-    return [host.name for host in _left_cordoned(coordinator) if not is_away(coordinator, host)]
+    return [host.name for host in left_cordoned(coordinator) if not is_away(coordinator, host)]
 
 
-def _left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
+def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
     if coordinator.records.is_unconfirmed():
         return []
     busy = {
@@ -196,9 +196,12 @@ def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
     if host.cordon and host.cordon.needs and not coordinator.connectivity.passes(host.name, host.cordon.needs):
         return True
+    session = coordinator.sessions.session(host.name)
+    seen = session.status.observed_generation if session.status else 0
+    if (host.node_upgrade or host.attempt) and seen < coordinator.publisher.generation(host.name):
+        return True  # its kubelet may still restart
     if host.reboot.step in ("pending", "done"):
         return False
-    session = coordinator.sessions.session(host.name)
     if not session.connections or session.status is None or not session.status.healthy:
         return True
     return bool(coordinator.sessions.not_converged(host.name, coordinator.publisher.generation(host.name)))
@@ -224,7 +227,7 @@ async def run(coordinator: Coordinator) -> None:
                     await release(coordinator, name)
                 except KubefortError as error:
                     LOG.warning("cannot uncordon node", host=name, error=error.message)
-            await stopped.wait(seen, RETRY_INTERVAL_S if _left_cordoned(coordinator) else None)
+            await stopped.wait(seen, RETRY_INTERVAL_S if left_cordoned(coordinator) else None)
             await asyncio.sleep(BATCH_DELAY_S)
     finally:
         coordinator.records.watchers.remove(watch)

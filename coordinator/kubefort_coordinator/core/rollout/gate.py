@@ -11,6 +11,7 @@ from typing import ClassVar
 from kubefort.errors import Unavailable
 from kubefort.model import windows
 from kubefort.model.operation import GateName, GateSettings
+from kubefort.model.phases import GATE
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import health_gates, host_health
@@ -124,7 +125,7 @@ class HealthGate(Phase):
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     uncordon: bool = False
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
-    name: ClassVar[str] = "gate"
+    name: ClassVar[str] = GATE
     deadline: ClassVar[float] = 30 * 86400.0
     guards: ClassVar[bool] = True
 
@@ -142,7 +143,7 @@ class HealthGate(Phase):
         if self.hosts and all(map(self.done, self.hosts)):
             return DONE
         if opening := self._opening(coordinator):
-            return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0)
+            return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0, planned=True)
         watch, now = self.watch, coordinator.monotonic()
         if watch.begun is None:
             watch.begun = now
@@ -158,7 +159,9 @@ class HealthGate(Phase):
         if not watch.waits:
             return DONE
         if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
-            return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()))
+            return Wait(
+                watch.waits, max(0.0, watch.next - coordinator.monotonic()), planned=watch.healthy_since is not None
+            )
         return Pause(
             f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
             "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run "
