@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import concurrent.futures
 import contextlib
+import itertools
 import json
 import os
 import shlex
@@ -31,7 +32,7 @@ from tests.explore.promises import Violation
 from tests.explore.sequence import violation_of
 from tests.explore.simulation import RELEASES, cluster
 
-MAX_STEPS, MAX_HOSTS = 20, 7
+MAX_STEPS, MAX_HOSTS, BATCH = 20, 7, 100
 COMMANDS = ("apply", "upgrade", "rollback", "pause", "abort", "resume", "join", "remove", "reboot", "rotate", "backup", "restore", "pause-host")  # fmt: skip
 FAULTS = ("die", "return", "lose", "break", "break-new", "corrupt", "block-drain", "crash-leader", "days")
 _RULE_OF_KIND = {"configure": "apply", "reset": "remove", "renew": "rotate", "etcd-snapshot": "backup", "etcd-restore": "restore"}  # fmt: skip
@@ -42,7 +43,7 @@ _CHANGES = (
     {"components": {"kube-apiserver": {"extraArgs": {"event-ttl": BAD_VALUE}}}},
 )
 _PACES = st.sampled_from(("settle", "phases 3", "phases 8", "phases 14", "phases 22", "phases 32", ""))
-_ROLLOUT_FLAGS = st.sampled_from(("", "", "", " --on-unreachable=skip", " --window=02:00-05:00"))
+_ROLLOUT_FLAGS = st.sampled_from(("", "", " --drain-timeout=30s", " --on-unreachable=skip", " --window=02:00-05:00"))
 _HOSTS = st.sampled_from(range(MAX_HOSTS))
 
 
@@ -61,11 +62,21 @@ class Found:
 class Tally:
     """`rules` counts the steps that had an effect, and `pairs` the sequences in which a command met a fault."""
 
-    sequences: int = 0
+    wanted: int
+    failures: int
+    seen: set[tuple[object, ...]] = field(default_factory=set)
     steps: int = 0
     rules: Counter[str] = field(default_factory=Counter)
     pairs: Counter[str] = field(default_factory=Counter)
     found: list[Found] = field(default_factory=list)
+
+    @property
+    def sequences(self) -> int:
+        return len(self.seen)
+
+    @property
+    def is_complete(self) -> bool:
+        return self.sequences >= self.wanted or len(self.found) >= self.failures
 
 
 class Explorer(RuleBasedStateMachine):
@@ -75,12 +86,12 @@ class Explorer(RuleBasedStateMachine):
         super().__init__()
         self.tally, self.cleanup = tally, contextlib.ExitStack()
         self.lines: list[str] = []
-        self.pairs: set[str] = set()
+        self.pairs, self.rules = set[str](), Counter[str]()
         self.left, self.violation = 0, None
 
     @initialize(control_planes=st.sampled_from((3, 3, 3, 1)), length=st.sampled_from(range(2, MAX_STEPS + 1)))
     def bootstrap(self, control_planes: int, length: int) -> None:
-        self.control_planes, self.left = control_planes, length
+        self.control_planes, self.left = control_planes, 0 if self.tally.is_complete else length
         self.simulation = self.cleanup.enter_context(cluster(control_planes))
 
     def step(self, name: str, line: str, pace: str) -> None:
@@ -88,12 +99,11 @@ class Explorer(RuleBasedStateMachine):
         if not line or self.left <= 0 or self.violation:
             return
         self.left -= 1
-        self.tally.steps += 1
         faults, commands = self._faults(), self._commands()
         try:
             self.lines.append(line)
             if steps.take(self.simulation, line):
-                self.tally.rules[name] += 1
+                self.rules[name] += 1
                 self.pairs |= {f"{name}+{each}" for each in faults if name in COMMANDS}
                 self.pairs |= {f"{each}+{name}" for each in commands if name in FAULTS}
                 self.lines += [pace] * bool(pace)
@@ -254,43 +264,38 @@ class Explorer(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         with self.cleanup:
-            if not self.lines:
+            if not self.lines or (key := (self.control_planes, *self.lines)) in self.tally.seen:
                 return
             try:
                 if self.violation is None:
                     Operator(self.simulation).recover()
             except Violation as violation:
                 self.violation = violation
-        self.tally.sequences += 1
+        self.tally.seen.add(key)
+        self.tally.steps += sum(self.rules.values())
+        self.tally.rules.update(self.rules)
         self.tally.pairs.update(self.pairs)
         if self.violation:
             found = Found(self.tally.sequences, self.control_planes, self.lines, self.violation.kind, str(self.violation))
             self.tally.found.append(found)
-
-
-class _Enough(BaseException):
-    pass
+            print(describe(found), flush=True)
+        elif self.tally.sequences % 100 == 0:
+            print(f"{self.tally.sequences} of {self.tally.wanted} sequences in this job", flush=True)
 
 
 def explore(sequences: int, number: int, *, failures: int = sys.maxsize) -> Tally:
-    """Run this many sequences with the seed `number`, or fewer if that many `failures` occur."""
-    tally = Tally()
-
-    @seed(number)
-    def machine() -> Explorer:
-        if tally.sequences >= sequences or len(tally.found) >= failures:
-            raise _Enough
-        return Explorer(tally)
-
-    chosen = settings(
-        max_examples=10 * sequences,
-        stateful_step_count=2 * MAX_STEPS,  # a rule that does not apply is no step
-        phases=[Phase.generate],
-        deadline=None,
-        database=None,
-        suppress_health_check=list(HealthCheck),
-    )
-    with contextlib.suppress(_Enough):
+    """Run this many different sequences with the seed `number`, or fewer if that many `failures` occur."""
+    tally = Tally(wanted=sequences, failures=failures)
+    for batch in itertools.takewhile(lambda _: not tally.is_complete, itertools.count()):
+        chosen = settings(
+            max_examples=min(BATCH, sequences),
+            stateful_step_count=2 * MAX_STEPS,  # a rule that does not apply is no step
+            phases=[Phase.generate],
+            deadline=None,
+            database=None,
+            suppress_health_check=list(HealthCheck),
+        )
+        machine = seed(f"{number} {batch}")(lambda: Explorer(tally))
         run_state_machine_as_test(machine, settings=chosen)  # type: ignore[no-untyped-call]
     return tally
 
@@ -312,7 +317,8 @@ def describe(found: Found) -> str:
 
 def _job(sequences: int, number: int, failures: int, shorten: int) -> Tally:
     tally = explore(sequences, number, failures=failures)
-    tally.found[:shorten] = map(shortened, tally.found[:shorten])
+    for found in tally.found[:shorten]:
+        print(f"Shortened: {describe(shortened(found))}", flush=True)
     return tally
 
 
@@ -330,7 +336,6 @@ def main() -> int:
         seeds = (options.seed * 1000 + each for each in range(options.jobs))
         tallies = [job.result() for job in [pool.submit(_job, share, s, options.failures, options.shorten) for s in seeds]]
     found = [each for tally in tallies for each in tally.found]
-    print(*map(describe, found), sep="\n")
     rules, pairs = (sum((getattr(each, name) for each in tallies), Counter[str]()) for name in ("rules", "pairs"))
     result = {
         "sequences": sum(each.sequences for each in tallies),

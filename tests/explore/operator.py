@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import msgspec
@@ -81,46 +80,37 @@ class Operator:
 
     def _try(self, finding: Problem, fix: Fix) -> bool:
         """Follow a fix, and return whether that has done something."""
-        key = re.sub(r"-\d+$", "", " ".join(fix.arguments)), fix.host, fix.kind, finding.reason
-        if fix.kind in ("inspect", "by-hand"):
-            done = [*self._repair(finding, fix)]
-        elif fix.kind == "wait" or key in self._tried or (fix.destructive and not self._is_lost(fix)):
+        key = re.sub(r"-\d+$", "", " ".join(fix.arguments)), fix.host, fix.kind
+        line = self._step_of(finding, fix)
+        if not line or (fix.kind in ("run", "power-on") and key in self._tried):
             return False
-        else:
-            self._tried.add(key)
-            done = [*self._run(fix)]
-        if done and (fix.kind != "run" or fix.destructive):
+        if fix.destructive and not self._is_lost(fix):
+            return False
+        self._tried.add(key)
+        if not steps.take(self.simulation, line):
+            self.log.append(f"no effect: {line}" + f": {self.simulation.output[-300:]!r}" * (fix.kind == "run"))
+            return False
+        self.log.append(f"{finding.reason}: {line}")
+        if fix.kind != "run" or fix.destructive:
             self._tried.clear()
-        self.log += (f"{finding.reason}: {each}" for each in done)
-        return bool(done)
+        return True
 
-    def _run(self, fix: Fix) -> Iterator[str]:
-        simulation, line = self.simulation, shlex.join(fix.arguments)
+    def _step_of(self, finding: Problem, fix: Fix) -> str:
+        """Return the step that follows a fix, or "" if there is none."""
         if fix.kind == "power-on":
-            line = f"return {fix.host}"
-        elif fix.arguments[:3] == ("kfctl", "token", "create"):
-            line = f"join new{len(simulation.hosts)} {fix.arguments[-1].rpartition('=')[2]}"
-        elif fix.arguments[:3] == ("kubectl", "delete", "node") and (api := simulation.kubernetes):
-            api.remove("nodes", fix.arguments[3])
-            yield line
-        if line.startswith(("kfctl ", "return ", "join ")):
-            if steps.take(simulation, line):
-                yield line
-            else:
-                self.log.append(f"no effect: {line}" + f": {simulation.output[-300:]!r}" * (fix.kind == "run"))
+            return f"return {fix.host}"
+        if fix.kind == "run":
+            return shlex.join(fix.arguments) if fix.arguments[0] in ("kfctl", "kubectl") else ""
+        return self._repair(finding, fix) if fix.kind != "wait" else ""
 
-    def _repair(self, finding: Problem, fix: Fix) -> Iterator[str]:
-        """Repair by hand what the finding names. A person can do nothing about a fault that doctor does not name."""
+    def _repair(self, finding: Problem, fix: Fix) -> str:
+        """Return the repair of what the finding names. A person can do nothing about a fault that it does not name."""
         simulation = self.simulation
         words = {*re.findall(r"[\w-]+", f"{finding.message} {finding.detail} {fix}"), *finding.hosts, finding.subject}
         for host in (each for each in simulation.hosts if each.name in words and each.up):
             for component in (each for each in COMPONENTS if each in words):
                 if component in host.broken or (component != ETCD and component in host.bad_releases):
-                    host.broken.discard(component)
-                    host.bad_releases = {k: v for k, v in host.bad_releases.items() if k != component or k == ETCD}
-                    simulation.loop.active_at = simulation.loop.now
-                    yield f"repairs {component} on {host.name}"
+                    return f"repair {component} {host.name}"
         api = simulation.kubernetes
-        if api and api.get("poddisruptionbudgets", "web", "default") and any(each.startswith("web") for each in words):
-            api.remove("poddisruptionbudgets", "web", "default")
-            yield "relaxes the budget of web"
+        is_blocked = api is not None and api.get("poddisruptionbudgets", "web", "default") is not None
+        return "unblock-drain" if is_blocked and any(each.partition("-")[0] == "web" for each in words) else ""

@@ -104,6 +104,7 @@ class Simulation:
         self.promises = Promises(self)
         self.vip_holder: Host | None = None
         self.phases_done, self.output = 0, ""
+        self.history: list[str] = []
         self._agents: dict[Host, Agent] = {}
         self._ports: dict[int, rpc.Port] = {}
         self._apis: dict[Raft, tuple[Api, object]] = {}
@@ -415,7 +416,7 @@ class Simulation:
         """Run a command with JSON output. It answers prompts with yes, and follows an operation for only a moment."""
         self.loop.exact, self.loop.active_at = True, self.loop.now
         try:
-            line = ["--kfctl-config", str(self.directory / "kfctl.json"), *arguments, *_script_flags(arguments[:3])]
+            line = ["--kfctl-config", str(self.directory / "kfctl.json"), *arguments, *script_flags(arguments[:3])]
             return CliRunner().invoke(cli, line, catch_exceptions=False)
         finally:
             self.loop.exact = False
@@ -436,7 +437,7 @@ def _membership(raft: Raft) -> object:
 
 
 @functools.lru_cache(maxsize=256)
-def _script_flags(words: Sequence[str]) -> list[str]:
+def script_flags(words: Sequence[str]) -> list[str]:
     command: Any = cli
     for word in words:
         if isinstance(command, click.Group):

@@ -7,8 +7,9 @@ die HOST                  cut its power; `return HOST` powers it on
 lose HOST                 cut its power for good
 break COMPONENT HOST      the component exits until a person repairs it
 break-new COMPONENT HOST  the same, but only at the versions that the host has not installed; etcd cannot be repaired
+repair COMPONENT HOST     repair it by hand
 corrupt HOST              destroy its etcd data
-block-drain               give the application a budget that allows no disruption
+block-drain               give the application a budget that allows no disruption; `unblock-drain` deletes it
 crash-leader              kill the coordinator, and start it again
 days N                    let this many days pass
 phases N                  let operations finish this many phases
@@ -36,6 +37,7 @@ BUDGET = {
 
 def take(simulation: Simulation, line: str) -> bool:
     """Take one step, and check the promises. Return whether the step was accepted, or had an effect."""
+    simulation.history.append(line)
     done = _take(simulation, line)
     simulation.loop.run_for(0.0)
     simulation.promises.check()
@@ -55,6 +57,12 @@ def _take(simulation: Simulation, line: str) -> bool:
             return join(simulation, name, simulation.kfctl("token", "create", f"--role={role}").stdout)
         case "block-drain",:
             return (api := simulation.kubernetes) is not None and bool(api.put("poddisruptionbudgets", BUDGET))
+        case "unblock-drain",:
+            assert (api := simulation.kubernetes) is not None
+            api.remove("poddisruptionbudgets", "web", "default")
+        case "kubectl", "delete", "node", name:
+            if (api := simulation.kubernetes) is not None:
+                api.remove("nodes", name)
         case "crash-leader",:
             simulation.crash_coordinator()
         case "days", count:
@@ -84,6 +92,9 @@ def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> b
         case "return":
             simulation.power_on(host)
             return host.up != was_up
+        case "repair":
+            host.broken.discard(component)
+            host.bad_releases = {name: each for name, each in host.bad_releases.items() if name != component or name == ETCD}
         case "break-new" if component in host.installed:
             current = host.installed[component].release
             host.bad_releases[component] = {each for each in simulation.etcd_versions if each > current}

@@ -13,6 +13,7 @@ from kubefort.model.crash_signatures import explain
 from kubefort.model.fixes import Fix, Fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.model.status import NodeStatus
 from kubefort.model.text import duration
 
 FIRST_SNAPSHOT_S = 1200.0
@@ -120,48 +121,55 @@ def _pending_csrs(overview: Overview) -> Iterator[Problem]:
 
 def _quorum(overview: Overview) -> Iterator[Problem]:
     """Report a lost etcd quorum, which blocks automatic repair. A member is down if it exited or is unreachable."""
-    reports = {
-        host.name: host.status.condition("etcd") if host.connected and host.status else None
-        for host in overview.control_planes
-    }
-    ended = {name: explain("etcd", each.log) for name, each in reports.items() if each and each.failed and each.log}
-    for host in overview.control_planes:  # data that is only missing is not lost, whatever etcd has logged
-        if host.status and host.status.missing_data and (report := reports[host.name]) and report.failed:
-            ended[host.name] = None
-    running, needed = len(reports) - len(ended), len(reports) // 2 + 1
-    unreachable = [host.name for host in overview.control_planes if host.unreachable]
-    if not ended or running >= needed:
-        reachable, members = running - len(unreachable), [each for each in reports.values() if each]
-        # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
-        if reachable < needed and members and all(each.failed for each in members):
-            names = ", ".join(unreachable)
-            yield Problem(
-                Reason.ETCD_QUORUM_LOST,
-                f"etcd has no quorum among reachable hosts: {reachable} of {len(reports)} members, {needed} required",
-                f"the coordinator cannot reach {names}",
-                for_quorum_away(unreachable),
-            )
+    planes = overview.control_planes
+    statuses = {host.name: host.status for host in planes if host.connected and host.status}
+    reports = {name: report for name, status in statuses.items() if (report := status.condition("etcd"))}
+    # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
+    if overview.cluster is None or overview.cluster.external_etcd or not all(each.failed for each in reports.values()):
         return
-    lost = [name for name, cause in ended.items() if cause is not None and cause.unusable]
-    todo = [*power_on(unreachable)]
-    if len(reports) - len(lost) >= needed:
-        first = ", ".join(name for name in ended if name not in lost)
+    waiting = {name for name, status in statuses.items() if status.missing_data}  # not lost, whatever etcd has logged
+    ended = [name for name, each in reports.items() if each.log or name in waiting]
+    causes = {name: explain("etcd", reports[name].log) for name in ended if name not in waiting}
+    lost = [name for name, cause in causes.items() if cause is not None and cause.unusable]
+    away = [host.name for host in planes if host.unreachable]
+    stopped = [name for name, status in statuses.items() if name not in reports and _has_no_member(status)]
+    members = len(planes) - len(stopped)
+    running, needed = members - len(ended) - len(away), members // 2 + 1
+    if not statuses or running >= needed or (not members and overview.running):
+        return
+    todo = [*power_on(away)]
+    if members - len(lost) >= needed and (first := ", ".join(name for name in ended if name not in lost)):
         todo.append(
             fixes.by_hand(f"repair etcd on {first} first (see above); the other members are then rebuilt automatically")
         )
-    else:
-        todo += _restore(overview, has_survivor=len(lost) < len(reports))
-    what = f"etcd has no quorum: {running} of {len(reports)} members running, {needed} required"
-    why = f"the etcd data on {', '.join(lost)} is lost" if lost else ""
-    yield Problem(Reason.ETCD_QUORUM_LOST, what, why, tuple(todo))
+    if members - len(lost) - len(away) < needed:
+        todo += _restore(overview, away, has_survivor=len(lost) < len(reports))
+    what = f"etcd has no quorum: {running} of {members} members running, {needed} required"
+    if away and not ended:
+        what = f"etcd has no quorum among reachable hosts: {running} of {members} members, {needed} required"
+    causes_in_words = (
+        (away, "the coordinator cannot reach {}"),
+        (lost, "the etcd data on {} is lost"),
+        (stopped, "an unfinished restore or rebuild has stopped the member on {}"),
+    )
+    why = "; ".join(text.format(", ".join(names)) for names, text in causes_in_words if names)
+    yield Problem(Reason.ETCD_QUORUM_LOST, what if members else "etcd is stopped on all hosts", why, tuple(todo))
 
 
-def _restore(overview: Overview, *, has_survivor: bool) -> Iterator[Fix]:
-    yield fixes.inspect("kfctl", "restore", "--dry-run", shows="shows what has survived, and what would be lost")
+def _has_no_member(status: NodeStatus) -> bool:
+    return status.converged and status.condition("kubelet") is not None
+
+
+def _restore(overview: Overview, away: Sequence[str], *, has_survivor: bool) -> Iterator[Fix]:
+    command = ("restore", *(("--lost", ",".join(away)) if away else ()))
+    only_if = f"only if {', '.join(away)} can never start again; " if away else ""
+    if not away:
+        yield fixes.inspect("kfctl", "restore", "--dry-run", shows="shows what has survived, and what would be lost")
     if has_survivor:
-        yield fixes.kfctl("restore", when="keeps the data of the newest surviving member", destructive=True)
+        yield fixes.kfctl(*command, when=f"{only_if}keeps the data of the newest surviving member", destructive=True)
     elif newest := newest_snapshot(overview):
-        yield fixes.kfctl("restore", "--snapshot", newest.name, when="loses every later change", destructive=True)
+        when = f"{only_if}loses every later change"
+        yield fixes.kfctl(*command, "--snapshot", newest.name, when=when, destructive=True)
 
 
 def power_on(names: Sequence[str]) -> Fixes:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 
 from kubefort.diagnosis import bgp, power
+from kubefort.diagnosis.causes import DOWN
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
 from kubefort.model import concerns, etcd_copies, fixes, fleet, reasons
@@ -239,7 +240,17 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
             or _state(concern.reason, host, overview)
         )
     reason = Reason.HOST_UNREACHABLE if concern == concerns.DISCONNECTED and host.unreachable else concern.reason
-    return Problem(reason, *words, (name,), concern.severity, concern.subject)
+    what, why, todo = words
+    if reason in DOWN and _has_api(overview):
+        when = "only if the host can never start again"
+        todo = (*todo, fixes.kfctl("node", "remove", name, "--force", "--no-drain", when=when, destructive=True))
+    return Problem(reason, what, why, todo, (name,), concern.severity, concern.subject)
+
+
+def _has_api(overview: Overview) -> bool:
+    """Return whether an API server works, without which no host can be removed."""
+    statuses = (each.status for each in overview.control_planes if each.connected and each.status)
+    return any((server := each.condition("kube-apiserver")) is not None and server.ok for each in statuses)
 
 
 def _check(reason: Reason, check: Check, name: str) -> _Words:
