@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
-MIN_STEP_S, MAX_STEP_S = 3.0, 3600.0
+MIN_STEP_S, MAX_STEP_S = 4.0, 3600.0
 
 
 class Loop(asyncio.AbstractEventLoop):
     """Runs callbacks, and moves the clock when there are none. It has no I/O and no threads.
 
-    Timers fire in order and never early, but they fire late, as on an overloaded machine: the clock moves at least as
-    far as it has since `active_at`. A loop that polls every second therefore runs ten times in a quiet hour.
+    Timers fire in order and never early, but they fire late, as on an overloaded machine: the clock moves
+    further than it has since `active_at`. A loop that polls every second therefore runs ten times in a quiet hour.
 
     Attributes:
         active_at: When something last happened that others may react to.
@@ -122,7 +122,7 @@ class Loop(asyncio.AbstractEventLoop):
         if handle.cancelled():
             return
         if when > self.now:
-            step = 0.0 if self.exact else min(max(MIN_STEP_S, self.now - self.active_at), MAX_STEP_S)
+            step = 0.0 if self.exact else min(max(MIN_STEP_S, 1.5 * (self.now - self.active_at)), MAX_STEP_S)
             self.now = max(when, min(self.now + step, self._limit))
         self._ready.append(handle)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import concurrent.futures
 import contextlib
+import gc
 import itertools
 import json
 import os
@@ -32,7 +33,9 @@ from tests.explore.promises import Violation
 from tests.explore.sequence import violation_of
 from tests.explore.simulation import RELEASES, cluster
 
-MAX_STEPS, MAX_HOSTS, BATCH = 20, 7, 100
+MAX_STEPS, MAX_HOSTS = 20, 7
+BATCH = 10
+"""After this many examples, Hypothesis begins to vary earlier ones, and a variation costs as much as a new sequence."""
 COMMANDS = ("apply", "upgrade", "rollback", "pause", "abort", "resume", "join", "remove", "reboot", "rotate", "backup", "restore", "pause-host")  # fmt: skip
 FAULTS = ("die", "return", "lose", "break", "break-new", "corrupt", "block-drain", "crash-leader", "days")
 _RULE_OF_KIND = {"configure": "apply", "reset": "remove", "renew": "rotate", "etcd-snapshot": "backup", "etcd-restore": "restore"}  # fmt: skip
@@ -89,7 +92,7 @@ class Explorer(RuleBasedStateMachine):
         self.pairs, self.rules = set[str](), Counter[str]()
         self.left, self.violation = 0, None
 
-    @initialize(control_planes=st.sampled_from((3, 3, 3, 1)), length=st.sampled_from(range(2, MAX_STEPS + 1)))
+    @initialize(control_planes=st.sampled_from((3, 3, 3, 1)), length=st.sampled_from((0, *range(2, MAX_STEPS + 1))))
     def bootstrap(self, control_planes: int, length: int) -> None:
         self.control_planes, self.left = control_planes, 0 if self.tally.is_complete else length
         self.simulation = self.cleanup.enter_context(cluster(control_planes))
@@ -288,7 +291,7 @@ def explore(sequences: int, number: int, *, failures: int = sys.maxsize) -> Tall
     tally = Tally(wanted=sequences, failures=failures)
     for batch in itertools.takewhile(lambda _: not tally.is_complete, itertools.count()):
         chosen = settings(
-            max_examples=min(BATCH, sequences),
+            max_examples=BATCH,
             stateful_step_count=2 * MAX_STEPS,  # a rule that does not apply is no step
             phases=[Phase.generate],
             deadline=None,
@@ -316,6 +319,7 @@ def describe(found: Found) -> str:
 
 
 def _job(sequences: int, number: int, failures: int, shorten: int) -> Tally:
+    gc.set_threshold(100_000)
     tally = explore(sequences, number, failures=failures)
     for found in tally.found[:shorten]:
         print(f"Shortened: {describe(shortened(found))}", flush=True)

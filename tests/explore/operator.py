@@ -66,7 +66,8 @@ class Operator:
         """Return whether what a destructive fix gives up is gone anyway."""
         members = self.simulation.members
         if fix.arguments[1:3] == ("node", "remove"):
-            return any(each.name == fix.arguments[3] and each.lost for each in members)
+            record = self.simulation.coordinator.records.require_host(fix.arguments[3])
+            return self.simulation.host(record.name).lost or not record.joined
         holders = [each for each in members if each.member is not None and each.member in each.member.raft.members]
         intact = [each for each in holders if each.member and not each.lost and not each.member.corrupt]
         if fix.arguments[1:3] == ("etcd", "rebuild"):

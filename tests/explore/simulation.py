@@ -1,6 +1,6 @@
 """The real coordinator and the real kfctl, with simulated hosts, network and time.
 
-The coordinator runs all its controllers, on a machine of its own, with its state in SQLite.
+The coordinator runs on a machine of its own, with its state in SQLite.
 """
 
 from __future__ import annotations
@@ -59,6 +59,8 @@ from tests.support.coordinator.fakes import bundle
 
 RELEASES = {"v1.34.3": "3.5.26", "v1.35.6": "3.6.13", "v1.36.2": "3.6.13"}
 """The bundles, as Kubernetes version → etcd version. A cluster starts with the first."""
+CONTROLLERS = ("scheduler", "cordons", "failed-drains", "applications", "cluster-dns", "deleted-nodes")
+"""The others have nothing to do here, or only make Services react sooner."""
 ADDRESS, VIP = "192.0.2.254", "192.0.2.250"
 IDLE_S, STALLED_S, LONGEST_S = 60.0, 2400.0, 6 * 3600.0
 """A cluster has settled if nothing has happened for this long without and with a running operation, or else at last."""
@@ -79,6 +81,9 @@ _SHORTCUTS: dict[str, Any] = {
     "kubefort.model.bounds.bounded": lambda value, *_: value,
     "kubefort_coordinator.core.desired.credentials.Credentials.client_tls": lambda *_: (b"", b"", b""),
     "kubefort_coordinator.core.util.memory.trim": bool,
+    "kubefort_coordinator.features.health.applications.READ_S": 86400.0,
+    "kubefort_coordinator.features.health.applications.MIN_PAUSE_S": 60.0,
+    "kubefort_coordinator.features.host_failure.cluster_dns.POLL_S": 240.0,
     "kubefort_coordinator.core.operations.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
 }
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -188,7 +193,7 @@ class Simulation:
         self.coordinator = Coordinator(self.directory / "state", features=FEATURES, clock=clock, monotonic=clock)
         self.coordinator.records.watchers.append(self._record_changed)
         self.server = started = server.Server(self.coordinator)
-        self.loop.run_until_complete(started.start())
+        self.loop.run_until_complete(started.start(controllers=CONTROLLERS))
         self._ports = {ENROLMENT_PORT: started._enrolment, FLEET_PORT: started._fleet}  # type: ignore[dict-item]
         self.loop.active_at = self.loop.now
 

@@ -32,7 +32,10 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
 
     `advice` adds the lasting risks of a cluster that works.
     """
+    checked = overview.health.problems if overview.health else ()
     of_hosts = [*hosts.problems(overview)]
+    if any(each.reason == Reason.KEY_ROTATION_UNFINISHED for each in checked):  # it knows which CAs to rotate
+        of_hosts = [each for each in of_hosts if each.reason != Reason.CA_ROTATION_UNFINISHED]
     found = (
         *(each for each in of_hosts if each.reason in DOWN),
         *_coordinator(overview),
@@ -40,7 +43,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *operations.problems(overview),
         *(each for each in of_hosts if each.reason not in DOWN),
         *_quorum(overview),
-        *(overview.health.problems if overview.health else ()),
+        *checked,
         *overview.service_problems,
         *_pending_csrs(overview),
         *vip.problems(overview),

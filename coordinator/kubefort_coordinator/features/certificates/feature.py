@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+
+from kubefort.model.health import Problem
+
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.certificates import (
     clock,
@@ -20,3 +25,6 @@ class Certificates(Feature):
         import_signed.OPERATION_TYPE,
     )
     controllers = {"clock": lambda coordinator, _: clock.run(coordinator)}
+
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+        return (*rotate.unfinished(coordinator),)

@@ -6,6 +6,7 @@ no rotation is in progress, which happens if the rotation ended before its journ
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -13,6 +14,8 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model import fixes
+from kubefort.model.health import Problem, Reason
 from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments
 from kubefort.model.versions import parse
@@ -164,6 +167,19 @@ def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
     for key in arguments.keys:
         coordinator.pki.ensure_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
     coordinator.publisher.update_cluster(rotation=Rotation(arguments.keys))
+
+
+def unfinished(coordinator: Coordinator) -> Iterator[Problem]:
+    """Report a rotation that no operation is going to finish, with the command for exactly its keys."""
+    record, operations = coordinator.records.cluster(), coordinator.records.operations()
+    last = next((each.state for each in reversed(operations) if each.state.kind == OPERATION_TYPE.name), None)
+    if record is None or record.rotation is None or (last and last.status not in ("succeeded", "aborted")):
+        return
+    keys = record.rotation.keys
+    key = {"service-account": "sa-key", "encryption": "encryption-key"}.get(keys[0], "ca")
+    finish = fixes.kfctl("certs", "rotate", key, *(f"--ca={each}" for each in keys if key == "ca"))
+    what, why = f"the rotation of {', '.join(keys)} is not finished", "until it is, no other key can be rotated"
+    yield Problem(Reason.KEY_ROTATION_UNFINISHED, what, why, (finish,), severity="warning")
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:

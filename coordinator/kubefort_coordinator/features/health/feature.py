@@ -16,6 +16,7 @@ from kubefort_coordinator.features.health import (
     applications,
     overview,
     single_points,
+    unfinished,
 )
 from kubefort_coordinator.features.health.connectivity import gate
 from kubefort_coordinator.features.health.phases import WaitForPods, final_check
@@ -41,4 +42,4 @@ class Health(Feature):
         return await gate.release_in_batch(coordinator, step.host) if isinstance(step, hooks.ReturnToService) else ""
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
-        return await single_points.check(coordinator)
+        return (*unfinished.problems(coordinator), *await single_points.check(coordinator))

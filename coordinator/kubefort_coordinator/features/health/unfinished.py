@@ -1,0 +1,50 @@
+"""Report the hosts that an aborted operation has left half joined, half removed, or without their etcd member."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kubefort.model import fixes
+from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.health import Problem, Reason
+
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+
+_OWN_KINDS = ("bootstrap", "adopt", "join", "reset", "rebuild-etcd", "etcd-restore", "restore")
+"""The operations that take a host through such a state. Until one is aborted, it has a finding of its own."""
+
+
+def problems(coordinator: Coordinator) -> Iterator[Problem]:
+    """Yield at most one finding for each host, for at most fixes.MAX_HOSTS hosts."""
+    record, operations = coordinator.records.cluster(), coordinator.records.operations()
+    if record is None or not record.bootstrapped or record.unconfirmed:
+        return
+    own = [each for each in operations if each.state.kind in _OWN_KINDS and each.state.status != "succeeded"]
+    current = [each for each in own if not journal.superseded_by(each, operations)]
+    busy = {name for each in current if each.state.status != "aborted" for name in each.hosts}
+    found = (_of_host(coordinator, host, current) for host in coordinator.records.hosts() if host.name not in busy)
+    for _, problem in zip(range(fixes.MAX_HOSTS), filter(None, found), strict=False):
+        yield problem
+
+
+def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[OperationRecord]) -> Problem | None:
+    name, external = host.name, coordinator.records.require_cluster().cluster.external_etcd
+    if host.stage == "absent":
+        remove = fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to finish its removal")
+        return Problem(Reason.REMOVAL_UNFINISHED, "the host was reset, but not removed", "", (remove,), (name,))
+    if not host.joined:
+        joins = (each for each in stopped if each.state.kind == "join" and name in each.hosts)
+        resumable = (each.state.id for each in joins if not journal.resume_blocker(coordinator.records, each))
+        todo = (
+            *(fixes.kfctl("operation", "resume", id) for id in resumable),
+            fixes.kfctl("node", "remove", name, "--force", "--no-drain", when="to give up; it can then join again"),
+        )
+        return Problem(Reason.JOIN_UNFINISHED, "the host has not finished joining", "", todo, (name,), "warning")
+    if host.role == CONTROL_PLANE and host.etcd is None and not external:
+        why = "a restore or a rebuild has stopped it; the API server on this host is stopped too"
+        others = any(each.etcd is not None for each in coordinator.hosts.control_planes())
+        rebuild = (fixes.kfctl("etcd", "rebuild", name),)
+        return Problem(Reason.ETCD_MEMBER_STOPPED, "the host has no etcd member", why, rebuild, (name,)) if others else None
+    return None
