@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,16 +14,21 @@ import yaml
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import Taint
 from kubefort.model.spec import Node
+from kubefort.model.versions import parse
 from kubefort.system.process import run
+from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
+from kubefort_coordinator.features.nodes import admission
 
 from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
 from tests.support.parity import sample
 from tests.support.parity.api_server import ApiServer, api_server
+from tests.support.paths import REPOSITORY
 from tests.support.servers.processes import eventually, free_ports, run_process
+from tests.support.servers.webhook import webhook
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -216,3 +222,98 @@ async def test_client_fails_over_from_an_unreachable_server(server: ApiServer) -
     assert dead in why
     with pytest.raises(Unavailable, match=dead):
         await alone.version()
+
+
+async def create_pods(server: ApiServer, namespace: str, *names: str) -> list[dict[str, Any]]:
+    """Create a namespace with the label `test: NAMESPACE`, a StatefulSet, and pods of it. No controller runs."""
+    api, labels = server.client, {"test": namespace}
+    container = {"name": "a", "image": "a", "resources": {"requests": {"cpu": "100m"}}}
+    spec = {"containers": [container], "automountServiceAccountToken": False}
+    template = {"metadata": {"labels": labels}, "spec": spec}
+    await api.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace, "labels": labels}})
+    metadata = {"name": "default", "namespace": namespace}
+    await api.apply({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata})
+    kind = {"apiVersion": "apps/v1", "kind": "StatefulSet"}
+    wanted = {"serviceName": "a", "selector": {"matchLabels": labels}, "template": template}
+    uid = (await api.apply({**kind, "metadata": metadata, "spec": wanted}))["metadata"]["uid"]
+    owners = [{**kind, "name": "default", "uid": uid, "controller": True}]
+    for name in names:
+        own = {"name": name, "namespace": namespace, "labels": labels, "ownerReferences": owners}
+        await api.create_if_missing(
+            {"apiVersion": "v1", "kind": "Pod", "metadata": own, "spec": spec | {"nodeName": "w"}}
+        )
+    return await api.list("Pod", namespace)
+
+
+async def add_webhook(server: ApiServer, namespace: str, resource: str, client: dict[str, Any]) -> None:
+    """Add the webhook of the case dead-webhook.yaml, for one namespace and with these changes."""
+    wanted = yaml.safe_load((REPOSITORY / "tests/data/workloads/dead-webhook.yaml").read_text())
+    (hook,) = wanted["webhooks"]
+    hook["rules"][0]["resources"] = [resource]
+    hook |= {"namespaceSelector": {"matchLabels": {"test": namespace}}, **({"clientConfig": client} if client else {})}
+    await server.client.apply(wanted | {"metadata": {"name": namespace}})
+
+
+async def expect_refusal(server: ApiServer, pods: list[dict[str, Any]], reason: str) -> str:
+    """Wait until the replacement of these pods is refused for this reason, and return the message."""
+
+    async def refused() -> str:
+        found = await admission.check(server.client, pods)
+        assert [each.reason for _, each in found.refused] == [reason], found
+        return found.refused[0][1].message
+
+    return await eventually(refused)
+
+
+async def test_a_webhook_that_refuses_evictions_is_like_a_budget(
+    version: str, server: ApiServer, tmp_path: Path
+) -> None:
+    codes = {f"code-{code}": code for code in (400, 403, 429, 500, 503)}
+    pods = await create_pods(server, "evictions", *codes, "later")
+    with webhook(tmp_path, server.ca, lambda request: codes.get(request["name"], 0)) as url:
+        trust = base64.b64encode(server.ca.certificate).decode()
+        await add_webhook(server, "evictions", "pods/eviction", {"url": url, "caBundle": trust})
+
+        async def dry_runs() -> None:
+            kind = {"apiVersion": drain.eviction_api(parse(version)), "kind": "Eviction"}
+            names = ({"name": name, "namespace": "evictions"} for name in (*codes, "later"))
+            found = [await server.client.dry_run({**kind, "metadata": each}) for each in names]
+            assert [each and each.code for each in found] == [*codes.values(), None]
+
+        await eventually(dry_runs)
+        assert await server.client.list("Pod", "evictions") == pods
+        waits = await drain.evict(server.client, pods, parse(version))
+    assert ["gone.example.org" in each for each in waits] == [*[True] * len(codes), False]
+    left = await server.client.list("Pod", "evictions")
+    assert [each["metadata"]["name"] for each in admission.replaceable(left)] == [*codes]
+
+
+async def test_a_dead_webhook_refuses_replacements_only_in_its_namespaces(server: ApiServer) -> None:
+    pods, exempt = await create_pods(server, "dead", "db"), await create_pods(server, "exempt", "db")
+    await add_webhook(server, "dead", "pods", {})
+    assert "gone.example.org" in await expect_refusal(server, pods, "InternalError")
+    assert await admission.check(server.client, exempt) == ([], [])
+    assert await server.client.dry_run(admission.replacement(pods[0], None)) is not None
+    copy = admission.replacement(exempt[0], None)
+    assert await server.client.dry_run(copy | {"metadata": copy["metadata"] | {"name": "new"}}) is None
+    assert await server.client.list("Pod", "exempt") == exempt
+
+
+async def test_a_quota_refuses_a_replacement_only_if_the_old_pod_frees_too_little(server: ApiServer) -> None:
+    pods, api = await create_pods(server, "quota", "db"), server.client
+
+    async def limit(cpu: str) -> None:
+        hard, metadata = {"requests.cpu": cpu}, {"name": "cpu", "namespace": "quota"}
+        quota = await api.apply(
+            {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": metadata, "spec": {"hard": hard}}
+        )
+        status = {"hard": hard, "used": {"requests.cpu": "100m"}}
+        await api.request("PUT", "/api/v1/namespaces/quota/resourcequotas/cpu/status", quota | {"status": status})
+
+    await limit("50m")
+    await expect_refusal(server, pods, "Forbidden")
+    await limit("150m")
+    refusal = await api.dry_run(admission.replacement(pods[0], None))
+    assert refusal is not None
+    assert refusal.reason == "Forbidden"
+    assert await admission.check(api, pods) == ([], [])

@@ -174,12 +174,17 @@ def drain_options(function: Command) -> Command:
         is_flag=True,
         help="Also evict pods that have no controller. These pods are not recreated.",
     )
+    @click.option(
+        "--ignore-admission-errors",
+        is_flag=True,
+        help="Also evict pods that a webhook, a policy or a quota prevents from being recreated.",
+    )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
         from kubefort.model.operation import DrainSettings
 
         names = ("drain_timeout", "on_drain_timeout", "delete_emptydir_data", "delete_unmanaged_pods")
-        drain = DrainSettings(*map(values.pop, names))
+        drain = DrainSettings(*map(values.pop, (*names, "ignore_admission_errors")))
         return function(*args, drain=drain, **values)
 
     return wrapper

@@ -20,7 +20,7 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.hooks import Event, Point, Request, Step
+from kubefort_coordinator.core.hooks import Drain, Event, Point, Request, Step
 from kubefort_coordinator.core.state.records import HostRecord
 
 Controller = Callable[[Coordinator, Runner], Coroutine[None, None, None]]
@@ -62,6 +62,10 @@ class Feature:
         """Do what must precede a step of the core. Return what to wait for, or "". It is called repeatedly."""
         return ""
 
+    async def blockers(self, coordinator: Coordinator, drain: Drain) -> Sequence[str]:
+        """Return what will stop or delay these drains, as warnings of a plan. Change nothing."""
+        return ()
+
     def notice(self, coordinator: Coordinator, event: Event) -> None:
         """Follow what has happened. Writes are part of the caller's transaction, if it has one."""
 
@@ -96,6 +100,10 @@ async def prepare(coordinator: Coordinator, step: Step) -> str:
         if wait := await each.prepare(coordinator, step):
             return wait
     return ""
+
+
+async def blockers(coordinator: Coordinator, drain: Drain) -> tuple[str, ...]:
+    return tuple([line for each in coordinator.features for line in await each.blockers(coordinator, drain)])
 
 
 def notice(coordinator: Coordinator, event: Event) -> None:

@@ -9,6 +9,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.operation import (
     BootstrapArguments,
+    DrainSettings,
     GateSettings,
     ResetArguments,
     UpgradeArguments,
@@ -79,6 +80,18 @@ Point = Install | Verify | AfterBootstrap | BeforeJoin | BeforeRemoval | BeforeU
 # Feature.prepare
 
 
+class Drain(NamedTuple):
+    """An operation drains these hosts. Feature.blockers gets all of them for a plan.
+
+    With `maintenance`, they return to service and need their DaemonSet pods, and the only node is not drained.
+    """
+
+    hosts: tuple[str, ...]
+    settings: DrainSettings
+    maintenance: bool = False
+    reboots: bool = False
+
+
 class Evict(NamedTuple):
     """A drain evicts the pods of a cordoned node."""
 
@@ -101,7 +114,7 @@ class StartScheduled(NamedTuple):
     """The scheduler starts the operations that are due."""
 
 
-Step = Evict | ReturnToService | Wipe | StartScheduled
+Step = Drain | Evict | ReturnToService | Wipe | StartScheduled
 
 # Feature.notice
 

@@ -36,6 +36,8 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
     (Reason.NOT_CONVERGED, ""): _AWAY,
     (Reason.UNKNOWN, ""): _AWAY,
     (Reason.POD_NOT_CREATED, ""): _any(Reason.WEBHOOK_UNAVAILABLE),
+    (Reason.POD_NOT_REPLACEABLE, "webhook"): _any(Reason.WEBHOOK_UNAVAILABLE, Reason.POD_NOT_CREATED),
+    (Reason.POD_NOT_REPLACEABLE, "policy"): _any(Reason.PERMISSION_MISSING),
     (Reason.POD_CANNOT_START, ""): (*_RUNTIME, (Reason.NODE_CONDITION, "")),
     (Reason.POD_UNREACHABLE, ""): _any(Reason.TUNNEL_BLOCKED, Reason.TUNNEL_MTU),
     (Reason.NEW_SERVICE_UNREACHABLE, ""): _PROXY,

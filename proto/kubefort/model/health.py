@@ -77,6 +77,7 @@ class Reason(enum.StrEnum):
     PENDING = "HealthCheckPending"
 
     # From the connectivity check.
+    POD_NOT_REPLACEABLE = "PodNotReplaceable"
     POD_NOT_CREATED = "PodNotCreated"
     POD_CANNOT_START = "PodCannotStart"
     POD_UNREACHABLE = "PodUnreachable"

@@ -262,6 +262,7 @@ class DrainSettings(Document, frozen=True):
             PodDisruptionBudgets. "ignore" continues with the pods still on the node.
         delete_emptydir_data: Also evict pods with emptyDir volumes, which deletes that data.
         delete_unmanaged_pods: Also evict pods that no controller will recreate.
+        ignore_admission_errors: Also evict pods whose replacements the API server refuses to create.
         scheduled: The settings come from rebootSchedule, so errors name no flags.
     """
 
@@ -269,7 +270,12 @@ class DrainSettings(Document, frozen=True):
     on_timeout: Literal["stop", "delete", "ignore"] = rollout_defaults.ON_DRAIN_TIMEOUT
     delete_emptydir_data: bool = False
     delete_unmanaged_pods: bool = False
+    ignore_admission_errors: bool = False
     scheduled: bool = False
+
+    def for_repair(self, is_repair: bool = True) -> DrainSettings:
+        """Return the settings for a repair, which must not wait until pods can be created: it may be what they need."""
+        return msgspec.structs.replace(self, ignore_admission_errors=True) if is_repair else self
 
 
 class ResetArguments(Document, frozen=True):

@@ -15,6 +15,7 @@ from kubefort.kubeadm.names import OWN_PROXY
 from kubefort.model.connectivity import NAMESPACE
 from kubefort.system import files
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus, NotInSync
+from kubefort_coordinator.core.clients.kubernetes.client import Refusal
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import HostRecord
 
@@ -186,6 +187,7 @@ class FakeKubernetes:
     Attributes:
         pods: The pods that the API lists. Evicting a pod removes it.
         budgets: Pod name → why it cannot be evicted.
+        refusals: Namespace → why no pod can be created in it. Only dry runs notice.
         listed: The objects of other kinds that the API lists.
         addons: Name → workload, or None if it is missing. Any other add-on is ready.
         check: The pods and Services of connectivity checks.
@@ -201,6 +203,7 @@ class FakeKubernetes:
         self.not_ready = ""  # if set, the message of every node's Ready condition
         self.pod_logs: dict[str, str] = {}
         self.budgets: dict[str, str] = {}
+        self.refusals: dict[str, Refusal] = {}
         self.metrics_: str = ""
         self.on_evict: Callable[[], None] = lambda: None
         self.log: list[str] = []
@@ -262,6 +265,12 @@ class FakeKubernetes:
             self.pods[:] = [pod for pod in self.pods if pod["metadata"]["name"] != name]
             self.on_evict()
         return self.budgets.get(name, "")
+
+    async def dry_run(self, wanted: dict[str, Any]) -> Refusal | None:
+        if wanted["kind"] == "Pod":
+            return self.refusals.get(wanted["metadata"]["namespace"])
+        why = self.budgets.get(wanted["metadata"]["name"])
+        return Refusal(429, "TooManyRequests", why, {}) if why else None
 
     async def delete(
         self, kind: str, name: str, namespace: str = "", api_version: str = "v1", *, force: bool = False

@@ -51,7 +51,7 @@ OPERATOR_TYPES: Mapping[str, str] = {
     "upgrade-component": f"{_UPGRADE} component",
 }
 
-_FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods")
+_FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionErrors")
 _CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
 
 

@@ -76,6 +76,8 @@ class DrainHost(Phase):
                 members = await etcd.members()
                 if own := member_of(members, host):
                     _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
+        if not self.force and (wait := await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))):
+            return Wait(wait, POLL_INTERVAL_S)
         await cordon.hold(coordinator, self.host)
         wait = await cordon.evict_pods(coordinator, self.host, self.settings)
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
@@ -365,6 +367,13 @@ def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, 
     )
 
 
+async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    host, settings = arguments.host, arguments.drain
+    if settings is None or (arguments.force and coordinator.sessions.disconnected_for(host) > OFFLINE_AFTER_S):
+        return ()
+    return await feature.blockers(coordinator, hooks.Drain((host,), settings.for_repair(arguments.force)))
+
+
 def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
     """Take away the host's access at once if the reset is forced, even if the operation has to queue."""
     if _is_immediate(arguments):
@@ -411,4 +420,5 @@ OPERATION_TYPE = OperationType(
     warnings=warnings,
     check_again=checked_by_phases,
     resume_risk=resume_risk,
+    live_warnings=live_warnings,
 )

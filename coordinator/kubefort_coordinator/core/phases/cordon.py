@@ -22,7 +22,6 @@ from kubefort_coordinator.core.util.notifier import Notifier
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
 BATCH_DELAY_S = 0.1
-SAMPLED_PODS = 5000
 NO_NODE_TIMEOUT_S = 20.0
 """The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
 
@@ -93,8 +92,9 @@ async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -
     The only node is left as it is: a drain would just stop its pods for longer, including those that the node needs to
     become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
     """
-    if await is_only_node(coordinator):
-        return ""
+    wait = await feature.prepare(coordinator, hooks.Drain((name,), settings, maintenance=True))
+    if wait or await is_only_node(coordinator):
+        return wait
     await hold(coordinator, name)
     return await evict_pods(coordinator, name, settings)
 
@@ -128,7 +128,7 @@ async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSetting
         add = "add or uncordon a node" if is_futile else "add replicas"
         raise KubefortError(
             f"cannot drain node {name}: {why} waiting for {_first(waits)}",
-            f"{add} or relax the PodDisruptionBudget{instead}; then resume",
+            f"{add}, relax the PodDisruptionBudget or satisfy the webhook{instead}; then resume",
         )
     return _first(waits)
 
@@ -159,18 +159,6 @@ def require_evictable(name: str, pods: list[Object], settings: DrainSettings) ->
         raise KubefortError(
             f"cannot drain node {name}: {'; '.join(refusals[:5])}", f"move or delete these pods, or {instead}"
         )
-
-
-async def blockers(coordinator: Coordinator, settings: DrainSettings) -> list[str]:
-    """Return why a few of the cluster's pods would stop a drain. Reads at most SAMPLED_PODS. Raises Unavailable."""
-    found, seen = list[str](), 0
-    async for page in coordinator.kubernetes().pages("Pod"):
-        placed = (pod for pod in drain.evictable(page) if pod["spec"].get("nodeName"))
-        found += filter(None, (drain.eviction_blocker(pod, settings) for pod in placed))
-        seen += len(page)
-        if found or seen >= SAMPLED_PODS:
-            break
-    return found[:5]
 
 
 def _first(waits: list[str]) -> str:

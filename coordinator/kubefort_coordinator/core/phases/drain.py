@@ -9,6 +9,7 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operation import DrainSettings
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
@@ -71,8 +72,8 @@ class DrainNode(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await cordons.hold(coordinator, self.host, keep=True)
-        wait = await cordons.evict_pods(coordinator, self.host, self.settings)
-        if wait:
+        wait = await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))
+        if wait := wait or await cordons.evict_pods(coordinator, self.host, self.settings):
             return Wait(wait, POLL_INTERVAL_S)
         await cordons.release(coordinator, self.host)
         return DONE

@@ -7,6 +7,7 @@ from typing import Literal
 
 Purpose = Literal[
     "addon-check",
+    "admission",
     "dns-move",
     "drain",
     "etcd-data-lost",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 
 import msgspec
@@ -20,16 +19,17 @@ from kubefort.model.operation import (
 )
 from kubefort.model.reboot import drain_settings
 
+from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import Kinds
 from kubefort_coordinator.core.engine.planner import Planner, Steps
-from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.addons import drift
 from kubefort_coordinator.features.addons import operations as addons
 from kubefort_coordinator.features.addons import own_objects as core
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.address_changes import set_address
 from kubefort_coordinator.features.apply import version
+from kubefort_coordinator.features.nodes import blockers
 from kubefort_coordinator.features.power import settings as power_settings
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, settings
 from kubefort_coordinator.features.replication import store
@@ -138,9 +138,9 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
     schedule = loader.parse(arguments.content, arguments.name, cluster)[0].reboot_schedule
     if schedule.windows:
         with contextlib.suppress(KubefortError, TimeoutError):
-            async with asyncio.timeout(_PODS_TIMEOUT_S):
-                found = await cordon.blockers(coordinator, drain_settings(schedule))
-            return tuple(f"rebootSchedule will stop at a drain: {each}" for each in found)
+            hosts = tuple(host.name for host in coordinator.hosts.members())
+            drain = hooks.Drain(hosts, drain_settings(schedule), maintenance=True, reboots=True)
+            return tuple(f"rebootSchedule: {each}" for each in await blockers.find(coordinator, drain, _PODS_TIMEOUT_S))
     return ()
 
 

@@ -12,7 +12,7 @@ from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.versions import parse
 
-from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core import feature, hooks, rollout
 from kubefort_coordinator.core.checks import health_gates, host_health, runtimes
 from kubefort_coordinator.core.checks.host_health import health_blocker, stability_blocker
 from kubefort_coordinator.core.context import Coordinator
@@ -39,13 +39,15 @@ from kubefort_coordinator.features.reconfigure import restart
 def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     component, version = arguments.component, arguments.version
     requested_at = coordinator.records.require_cluster().restarts.get(component, "")
+    ahead = _ahead(arguments, coordinator)
+    settings = arguments.drain.for_repair(bool(ahead))
 
     def step(batch: rollout.Batch) -> list[Phase]:
         if component == "etcd" and not coordinator.publisher.spec(batch[0]).is_control_plane:
             return []
-        return [UpgradeComponent("", component, version, requested_at, arguments.drain, hosts=batch)]
+        return [UpgradeComponent("", component, version, requested_at, settings, hosts=batch)]
 
-    if ahead := _ahead(arguments, coordinator):  # a repair, so the cluster need not be healthy
+    if ahead:  # a repair, so the cluster need not be healthy
         return rollout.phases(arguments, coordinator, step, order=[(host,) for host in ahead], restarts=[component])
     bundled = is_override(component, version)
     before: list[Phase] = [TryArtifacts("", version, component, arguments.ignored_checks)] if bundled else []
@@ -143,6 +145,14 @@ def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> 
     return (*filter(None, found), *downtime_warning(coordinator))
 
 
+async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    component, version, ahead = arguments.component, arguments.version, _ahead(arguments, coordinator)
+    hosts = [] if component == "etcd" else ahead or [host.name for host in coordinator.hosts.members()]
+    drained = (name for name in hosts if component != "containerd" or runtimes.is_affected(coordinator, name, version))
+    drain = hooks.Drain(tuple(drained), arguments.drain.for_repair(bool(ahead)), maintenance=True)
+    return await feature.blockers(coordinator, drain)
+
+
 def begin(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
     coordinator.publisher.update_cluster(health_baseline=None)
     restart.request_restart(coordinator, arguments.component)
@@ -175,6 +185,7 @@ OPERATION_TYPE = OperationType(
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     ended=ended,
     warnings=warnings,
+    live_warnings=live_warnings,
 )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -15,6 +16,7 @@ from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.health import (
     applications,
     overview,
+    replacements,
     single_points,
     unfinished,
 )
@@ -42,4 +44,5 @@ class Health(Feature):
         return await gate.release_in_batch(coordinator, step.host) if isinstance(step, hooks.ReturnToService) else ""
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
-        return (*unfinished.problems(coordinator), *await single_points.check(coordinator))
+        refused, single = await asyncio.gather(replacements.check(coordinator), single_points.check(coordinator))
+        return (*unfinished.problems(coordinator), *refused, *single)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Callable
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.operation import NodeArguments
 from kubefort.system.retry import within
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency, journal
 from kubefort_coordinator.core.engine.operation import OperationType
@@ -48,8 +50,15 @@ def _kind(name: str, needs: concurrency.Needs, phase: Callable[[NodeArguments], 
     )
 
 
+async def _blockers(arguments: NodeArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    return await feature.blockers(coordinator, hooks.Drain((arguments.host,), arguments.drain))
+
+
 CORDON = _kind("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))
-DRAIN = _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain))
+DRAIN = dataclasses.replace(
+    _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain)),
+    live_warnings=_blockers,
+)
 UNCORDON = _kind("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))
 
 

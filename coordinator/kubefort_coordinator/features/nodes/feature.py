@@ -6,9 +6,10 @@ from collections.abc import Collection, Sequence
 
 from kubefort.model.health import Problem
 
+from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.nodes import drain, labels, left_cordoned
+from kubefort_coordinator.features.nodes import blockers, drain, labels, left_cordoned
 
 
 class Nodes(Feature):
@@ -17,3 +18,9 @@ class Nodes(Feature):
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
         return await left_cordoned.problems(coordinator, hosts)
+
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:
+        return await blockers.await_admission(coordinator, step) if isinstance(step, hooks.Drain) else ""
+
+    async def blockers(self, coordinator: Coordinator, drain: hooks.Drain) -> Sequence[str]:
+        return await blockers.for_plan(coordinator, drain)

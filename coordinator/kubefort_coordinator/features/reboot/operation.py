@@ -23,7 +23,7 @@ from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
 from msgspec.structs import replace
 
-from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core import feature, hooks, rollout
 from kubefort_coordinator.core.checks import etcd_members, host_health
 from kubefort_coordinator.core.clients.kubernetes.drain import pods_of
 from kubefort_coordinator.core.context import Coordinator
@@ -96,6 +96,11 @@ def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[
     yield from rollout.warnings(arguments, coordinator)
 
 
+async def live_warnings(arguments: RebootArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    drains = hooks.Drain(resolve(arguments, coordinator).hosts, arguments.drain, maintenance=True, reboots=True)
+    return await feature.blockers(coordinator, drains)
+
+
 def satisfied(arguments: RebootArguments, coordinator: Coordinator) -> bool:
     """Return whether there is nothing to do. After a failure, a run without hosts lets the schedule continue."""
     return not arguments.hosts and not suspends_schedule(each.state for each in coordinator.records.operations())
@@ -142,6 +147,7 @@ OPERATION_TYPE = OperationType(
     resumed_by_request=resumed_by_request,
     ended=ended,
     warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),
+    live_warnings=live_warnings,
 )
 
 

@@ -11,7 +11,7 @@ import builtins
 import contextlib
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
@@ -31,6 +31,8 @@ _METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,appl
 _TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
 _PAGE = 500
 _BUSY = {429, 500, 502, 503, 504}
+_NO_VERDICT = ("ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized")
+_BUDGET = "DisruptionBudget"
 PLUGIN_NOT_READY = "NetworkPluginNotReady"
 """The reason that the container runtime gives (CRI), which kubelet copies into the message of the Ready condition."""
 MANY = 50
@@ -52,6 +54,15 @@ class NotServed(Unavailable):
 
 class Unexplained(Unavailable):
     """HTTP 500 without a reason. That is how the server reports errors of etcd, but also an apply of the wrong type."""
+
+
+class Refusal(NamedTuple):
+    """The Status with which a budget, a quota, a policy or a webhook rejects a request. A webhook may use any code."""
+
+    code: int
+    reason: str
+    message: str
+    details: Object
 
 
 class KubernetesClient:
@@ -304,7 +315,14 @@ class KubernetesClient:
         path = f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/eviction"
         metadata = {"name": name, "namespace": namespace}
         wanted = json.dumps({"apiVersion": api_version, "kind": "Eviction", "metadata": metadata}).encode()
-        return await self._send(_eviction, "POST", path, wanted)
+        refusal = await self._send(_refusal, "POST", path, wanted)
+        return refusal.message if refusal and refusal.reason != "NotFound" else ""
+
+    async def dry_run(self, wanted: Object) -> Refusal | None:
+        """Ask the server whether it would create a Pod or an Eviction. Return None if so. Nothing changes."""
+        pod = object_path("v1", KNOWN[("v1", "Pod")], wanted["metadata"]["namespace"], wanted["metadata"]["name"])
+        path = f"{pod}/eviction" if wanted["kind"] == "Eviction" else pod.rpartition("/")[0]
+        return await self._send(_refusal, "POST", f"{path}?dryRun=All", json.dumps(wanted).encode())
 
     async def node_ready(self, name: str) -> tuple[bool, str]:
         """Return whether the node exists and is Ready and, if not, the reason."""
@@ -391,27 +409,18 @@ def _readyz(server: str, response: http.Response) -> None:
         raise Unavailable(f"{server} is not ready: {_failed_checks(response)}")
 
 
-def _eviction(server: str, response: http.Response) -> str:
-    """Return why the eviction was refused, or "" if the pod is terminating or gone."""
-    try:
-        status = json.loads(response.body)
-    except ValueError:
-        status = {}
-    if not isinstance(status, dict):  # a response from a proxy
-        status = {}
-    causes = (status.get("details") or {}).get("causes") or []
-    budget = status.get("reason") == "TooManyRequests" or "PodDisruptionBudget" in str(status.get("message"))
-    # A terminating namespace rejects evictions, but its pods are deleted shortly afterwards.
-    terminating = any(cause.get("reason") == "NamespaceTerminating" for cause in causes)
-    if response.code >= 400 and (budget or terminating):
-        why = "; ".join(cause["message"] for cause in causes if cause.get("message"))
-        return one_line(why or str(status["message"]))
-    try:
+def _refusal(server: str, response: http.Response) -> Refusal | None:
+    """Return None for a success. A proxy, and an API server that sheds load, answer without a Status: those raise."""
+    status = None
+    with contextlib.suppress(ValueError):
+        status = parse(response.body) if response.code >= 400 else None
+    if not isinstance(status, dict) or status.get("kind") != "Status" or status.get("reason") in _NO_VERDICT:
         _document(server, response)
-    except ApiError as error:
-        if error.code != 404:
-            raise
-    return ""
+        return None
+    details = status.get("details") or {}
+    budgets = [each.get("message", "") for each in details.get("causes") or () if each.get("reason") == _BUDGET]
+    message = "; ".join(budgets) or status.get("message") or f"HTTP {response.code}"
+    return Refusal(response.code, status.get("reason", ""), one_line(abridged(message, 600)), details)
 
 
 def _text(server: str, response: http.Response) -> str:

@@ -5,15 +5,18 @@ As in `kubectl drain`, DaemonSet pods and static pods stay. Finished pods are ig
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
 from kubefort.model.text import quoted
 from kubefort.model.versions import Version
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.util.fan_out import fan_out
 
+AT_ONCE = 8
 LAST_PHASE = 27
 """Before this minor, a deleted pod gets no terminal phase (KEP-3329) and can outlast its containers by a minute."""
 _MIRROR = "kubernetes.io/config.mirror"
@@ -110,18 +113,28 @@ async def _has_starting_twin(kubernetes: KubernetesClient, pod: Object, other: O
     )
 
 
-async def evict(kubernetes: KubernetesClient, pods: Iterable[Object], oldest: Version) -> list[str]:
-    """Evict these pods, and return a "waiting for" text for each. `oldest` is the oldest API server's version."""
-    api_version = "policy/v1" if oldest.minor >= _EVICTION_V1 else "policy/v1beta1"
-    waits = []
-    for pod in pods:
-        metadata = pod["metadata"]
-        if "deletionTimestamp" in metadata:
-            waits.append(f"pod {full_name(pod)} to terminate")
-            continue
-        why = await kubernetes.evict(metadata["namespace"], metadata["name"], api_version)
-        waits.append(f"pod {full_name(pod)} to be evicted ({why})" if why else f"pod {full_name(pod)} to terminate")
-    return waits
+def eviction_api(oldest: Version) -> str:
+    """Return the apiVersion of an Eviction. `oldest` is the oldest API server's version."""
+    return "policy/v1" if oldest.minor >= _EVICTION_V1 else "policy/v1beta1"
+
+
+async def evict(kubernetes: KubernetesClient, pods: Sequence[Object], oldest: Version) -> list[str]:
+    """Evict these pods, and return a "waiting for" text for each, those that were refused first.
+
+    The server has just listed the pods. A request without an answer is therefore refused too: a webhook may hang.
+    """
+    names = [full_name(pod) for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+
+    async def request(name: str) -> str:
+        namespace, _, own = name.partition("/")
+        try:
+            return await kubernetes.evict(namespace, own, eviction_api(oldest))
+        except KubefortError as error:
+            return error.message
+
+    refused = (await fan_out(names, request, timeout=None, at_once=AT_ONCE)).results
+    waits = [f"pod {name} to be evicted ({why})" for name, why in refused.items() if why]
+    return waits + [f"pod {name} to terminate" for name in map(full_name, pods) if not refused.get(name)]
 
 
 async def delete(kubernetes: KubernetesClient, pods: Iterable[Object]) -> list[str]:

@@ -41,10 +41,10 @@ class DeprecatedApi:
 
 
 def requests(text: str) -> Requests:
-    """Sum apiserver_request_total for resource requests. Health checks are excluded, as /readyz fails by design."""
+    """Sum apiserver_request_total, without what fails by design: health checks, evictions and dry runs."""
     answered = failed = 0
     for labels, value in _samples(text, "apiserver_request_total"):
-        if labels.get("resource"):
+        if labels.get("resource") and labels.get("subresource") != "eviction" and not labels.get("dry_run"):
             answered += int(value)
             failed += int(value) if labels.get("code", "").startswith("5") else 0
     return Requests(answered, failed)

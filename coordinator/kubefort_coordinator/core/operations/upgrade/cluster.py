@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from functools import partial
 
@@ -19,7 +20,7 @@ from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.load_balancers import require_image
-from kubefort_coordinator.core.desired.render import run_modes, version_of
+from kubefort_coordinator.core.desired.render import run_modes, running_version, version_of
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
@@ -210,7 +211,15 @@ def _unreachable_warnings(arguments: UpgradeArguments, coordinator: Coordinator)
 async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Collect warnings from host preflight checks and from the cluster. Rollbacks skip preflight."""
     of_hosts = () if arguments.rollback else await checks(coordinator, arguments.version, arguments.ignored_checks)
-    return (*of_hosts, *await check_compatibility(coordinator, arguments.version))
+    resolved = rollout.resolve(arguments, coordinator)
+    running = partial(running_version, coordinator.records.require_cluster())
+    due = (name for batch in rollout.batches(resolved, coordinator) for name in batch)
+    hosts = tuple(name for name in due if running(coordinator.records.require_host(name)) != arguments.version)
+    drain = hooks.Drain(hosts, arguments.drain.for_repair(arguments.rollback), maintenance=True)
+    found = await asyncio.gather(
+        check_compatibility(coordinator, arguments.version), feature.blockers(coordinator, drain)
+    )
+    return (*of_hosts, *found[0], *found[1])
 
 
 def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:

@@ -51,7 +51,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     reverse = rollout.phases(
         arguments,
         coordinator,
-        lambda batch: [RollBackNodes(hosts=batch, version=version, settings=arguments.drain)],
+        lambda batch: [RollBackNodes(hosts=batch, version=version, settings=arguments.drain.for_repair())],
         order=[*plan.workers, *((host,) for host in plan.control_planes)],
         affects_pods=True,
         before=(DistributePreviousArtifacts(version=version), *cluster_wide),

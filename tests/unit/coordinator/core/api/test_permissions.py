@@ -65,7 +65,12 @@ def records(coordinator: Coordinator) -> Records:
         *(
             (kind, {"drain": drain}, "admin")  # it would apply to the trusted hosts too
             for kind in ("upgrade", "multi-minor-upgrade", "upgrade-component")
-            for drain in ({"onTimeout": "delete"}, {"deleteEmptydirData": True}, {"deleteUnmanagedPods": True})
+            for drain in (
+                {"onTimeout": "delete"},
+                {"deleteEmptydirData": True},
+                {"deleteUnmanagedPods": True},
+                {"ignoreAdmissionErrors": True},
+            )
         ),
     ],
 )

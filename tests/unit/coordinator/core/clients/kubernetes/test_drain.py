@@ -7,11 +7,11 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from kubefort.errors import Unavailable
+from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.operation import DrainSettings
 from kubefort.model.versions import parse
 from kubefort_coordinator.core.clients.kubernetes import drain, http
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.operations.upgrade import kube_proxy_gc
 
 EVICTED = {"deletionTimestamp": "now"}
@@ -100,11 +100,12 @@ BUDGET = {
     },
 }
 ENDING = {
+    "kind": "Status",
     "reason": "Forbidden",
     "message": "pods web is forbidden: unable to create new content in namespace shop because it is being terminated",
     "details": {"causes": [{"reason": "NamespaceTerminating", "message": "namespace shop is being terminated"}]},
 }
-TWO_BUDGETS = {"reason": "InternalError", "message": "This pod has more than one PodDisruptionBudget, which ..."}
+TWO_BUDGETS = {"kind": "Status", "message": "This pod has more than one PodDisruptionBudget, which ..."}
 
 
 @pytest.mark.parametrize(
@@ -113,7 +114,7 @@ TWO_BUDGETS = {"reason": "InternalError", "message": "This pod has more than one
         ((201, {"kind": "Status", "status": "Success"}), ""),
         ((404, {"kind": "Status", "reason": "NotFound", "message": "gone"}), ""),
         ((429, BUDGET), "The disruption budget web needs 2 healthy pods"),
-        ((403, ENDING), "namespace shop is being terminated"),
+        ((403, ENDING), ENDING["message"]),
         ((500, TWO_BUDGETS), "This pod has more than one PodDisruptionBudget, which ..."),
     ],
 )
@@ -138,10 +139,41 @@ async def test_eviction_fails_over_to_the_next_server(monkeypatch: pytest.Monkey
         await kubernetes.evict("shop", "web")
 
 
-async def test_forbidden_eviction_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    kubernetes, _ = client(monkeypatch, (403, {"reason": "Forbidden", "message": "no"}))
-    with pytest.raises(ApiError, match="Forbidden"):
+@pytest.mark.parametrize("reason", ["", "InternalError", "Forbidden"])
+@pytest.mark.parametrize("code", [400, 403, 404, 409, 422, 429, 500, 503])
+async def test_a_webhook_refuses_with_any_code(monkeypatch: pytest.MonkeyPatch, code: int, reason: str) -> None:
+    status = {"kind": "Status", "reason": reason, "message": "hook", "details": {"causes": [{"message": "no"}]}}
+    kubernetes, server = client(monkeypatch, (code, status))
+    assert (await kubernetes.evict("shop", "web"), len(server.asked)) == ("hook", 1)
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        (429, "Too many requests"),
+        (500, {"message": "PodDisruptionBudget"}),
+        (503, {"kind": "Status", "reason": "ServiceUnavailable"}),
+        (504, {"kind": "Status", "reason": "Timeout"}),
+    ],
+)
+async def test_an_overloaded_server_is_not_a_refusal(monkeypatch: pytest.MonkeyPatch, answer: tuple[int, Any]) -> None:
+    kubernetes, _ = client(monkeypatch, answer, answer)
+    with pytest.raises(Unavailable):
         await kubernetes.evict("shop", "web")
+
+
+async def test_an_eviction_that_hangs_does_not_hold_up_the_others() -> None:
+    kubernetes = mock.create_autospec(KubernetesClient)
+    kubernetes.evict.side_effect = ["", TimedOut("slow"), ""]
+    waits = await drain.evict(kubernetes, [pod("a"), pod("b"), pod("c")], parse("v1.34.0"))
+    assert (kubernetes.evict.await_count, len(waits), "shop/b" in waits[0]) == (3, 3, True)
+
+
+@pytest.mark.parametrize(("kind", "path"), [("Pod", "pods"), ("Eviction", "pods/web/eviction")])
+async def test_a_dry_run_says_so(monkeypatch: pytest.MonkeyPatch, kind: str, path: str) -> None:
+    kubernetes, server = client(monkeypatch, (201, {}))
+    assert await kubernetes.dry_run({"kind": kind, **pod()}) is None
+    assert server.asked[0][0] == f"POST /api/v1/namespaces/shop/{path}?dryRun=All"
 
 
 @pytest.mark.parametrize(("oldest", "api"), [("v1.21.9", "policy/v1beta1"), ("v1.22.0", "policy/v1")])
