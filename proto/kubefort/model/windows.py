@@ -2,12 +2,15 @@
 
 The days are those on which a window opens, written as in systemd.time(7). Times are in the caller's local time zone.
 A window whose end time is not after its start time closes on the next day.
+
+If the clock is changed, a window still lasts from the first time that the clock reaches its start until the first time
+that it reaches its end. So it opens at most once a day, and not at all if the clock skips the whole window.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 
@@ -25,12 +28,21 @@ class Window:
     opens: time
     closes: time
 
-    def on(self, day: date) -> tuple[datetime, datetime] | None:
-        """Return the opening and closing times, or None if the window does not open on `day`."""
+    def on(self, day: date) -> tuple[float, float] | None:
+        """Return the opening and closing times as Unix times, or None if the window does not open on `day`."""
         if day.weekday() not in self.days:
             return None
         end = day if self.closes > self.opens else day + timedelta(days=1)
-        return datetime.combine(day, self.opens), datetime.combine(end, self.closes)
+        opens, closes = _reached(datetime.combine(day, self.opens)), _reached(datetime.combine(end, self.closes))
+        return (opens, closes) if opens < closes else None
+
+
+def _reached(local: datetime) -> float:
+    """Return the first moment at which the clock shows `local`, or jumps past it."""
+    moment = min(local.replace(fold=fold).timestamp() for fold in (0, 1))
+    while datetime.fromtimestamp(moment) < local:
+        moment += 60
+    return moment
 
 
 def parse(text: str) -> Window:
@@ -54,18 +66,16 @@ def _days(text: str) -> Iterable[int]:
 
 def next_opening(windows: Iterable[Window], now: datetime) -> datetime | None:
     """Return when the next window opens, or None if a window is open or there are no windows."""
-    opening = None
-    for window in windows:
-        for days in range(-1, 8):
-            span = window.on(now.date() + timedelta(days=days))
-            if span and span[0] <= now < span[1]:
-                return None
-            if span and span[0] > now:
-                opening = min(opening or span[0], span[0])
-    return opening
+    spans = _spans(windows, now, range(-1, 15))  # two weeks, because the clock can skip a weekly window
+    first = min((opens for opens, closes in spans if now.timestamp() < closes), default=None)
+    return None if first is None or first <= now.timestamp() else datetime.fromtimestamp(first)
 
 
 def opened(windows: Iterable[Window], now: datetime) -> datetime | None:
     """Return when the earliest of the windows that are open now opened, or None if all are closed."""
-    spans = (window.on(now.date() + timedelta(days=days)) for window in windows for days in (-1, 0))
-    return min((span[0] for span in spans if span and span[0] <= now < span[1]), default=None)
+    starts = [opens for opens, closes in _spans(windows, now, (-1, 0)) if opens <= now.timestamp() < closes]
+    return datetime.fromtimestamp(min(starts)) if starts else None
+
+
+def _spans(windows: Iterable[Window], now: datetime, days: Sequence[int]) -> list[tuple[float, float]]:
+    return [span for window in windows for day in days if (span := window.on(now.date() + timedelta(days=day)))]

@@ -143,7 +143,7 @@ class HealthGate(Phase):
         if self.hosts and all(map(self.done, self.hosts)):
             return DONE
         if opening := self._opening(coordinator):
-            return Wait(f"the maintenance window that opens on {opening:%A at %H:%M}", 30.0, planned=True)
+            return Wait(f"the maintenance window that opens on {opening:%A, %Y-%m-%d, at %H:%M}", 30.0, planned=True)
         watch, now = self.watch, coordinator.monotonic()
         if watch.begun is None:
             watch.begun = now

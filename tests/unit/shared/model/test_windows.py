@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kubefort.errors import InvalidInput
-from kubefort.model.windows import next_opening, parse
+from kubefort.model.windows import next_opening, opened, parse
 
 WEDNESDAY = datetime(2026, 7, 15)
 
@@ -57,3 +59,50 @@ def test_window_is_open_at_its_next_opening(parts: list[tuple[str, str, str]], m
         assert now < opening <= now + timedelta(days=7)
         assert next_opening(windows, opening) is None
         assert next_opening(windows, opening - timedelta(seconds=1)) == opening
+
+
+@pytest.fixture
+def berlin() -> Iterator[None]:
+    """In 2027, the clock skips 02:00-03:00 on March 28, and repeats it on October 31."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+def at(text: str) -> float:
+    return datetime.fromisoformat(f"2027-{text}:00").timestamp()
+
+
+@pytest.mark.parametrize(
+    ("text", "opens", "closes"),
+    [
+        ("Sun 02:30-05:00", "03-28 03:00+02", "03-28 05:00+02"),
+        ("Sat 22:00-02:30", "03-27 22:00+01", "03-28 03:00+02"),
+        ("Sun 01:00-04:00", "03-28 01:00+01", "03-28 04:00+02"),
+        ("Sun 02:30-05:00", "10-31 02:30+02", "10-31 05:00+01"),
+        ("Sat 22:00-02:30", "10-30 22:00+02", "10-31 02:30+02"),
+        ("Sun 02:00-03:00", "10-31 02:00+02", "10-31 03:00+01"),
+        ("Sun 02:15-02:45", "10-31 02:15+02", "10-31 02:45+02"),
+    ],
+)
+@pytest.mark.usefixtures("berlin")
+def test_a_window_opens_once_when_the_clock_changes(text: str, opens: str, closes: str) -> None:
+    """The reboot schedule handles a host again if it finished before `opened`, so that is never in the future."""
+    windows, start, end = [parse(text)], at(opens), at(closes)
+    for moment in range(int(start) - 7200, int(end) + 7200, 300):
+        now = datetime.fromtimestamp(moment)
+        since, following = (each and each.timestamp() for each in (opened(windows, now), next_opening(windows, now)))
+        if moment < end:
+            assert (since, following) == ((None, start) if moment < start else (start, None))
+        else:
+            assert (since, (following or 0) > end + 86400) == (None, True)
+
+
+@pytest.mark.parametrize("text", ["Sun 02:00-03:00", "Sun 02:00-02:30"])
+@pytest.mark.usefixtures("berlin")
+def test_a_window_that_the_clock_skips_opens_a_week_later(text: str) -> None:
+    for moment in range(int(at("03-21 04:00+01")), int(at("03-29 00:00+02")), 1800):
+        now = datetime.fromtimestamp(moment)
+        assert (opened([parse(text)], now), next_opening([parse(text)], now)) == (None, datetime(2027, 4, 4, 2))
