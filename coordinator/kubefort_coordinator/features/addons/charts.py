@@ -198,7 +198,10 @@ async def _upgrade(
     await _prepare(coordinator, api, record, [ref for _, ref in await _located(api, record, objects)])
     for ref, uid in replaced.items():
         await api.delete_exactly(ref.kind, ref.name, ref.namespace, ref.api_version, uid)
-    has_new_kinds = len(await _located(api, record, [each for _, each in rendered])) < len(rendered)
+    unserved = await _unserved(api, [each for _, each in rendered])
+    remaining = [each for each in history if each not in unwanted]
+    for revision in (each for each in remaining if each.status == "deployed" or each is remaining[-1]):
+        await _forget_removed_apis(api, revision, objects, unserved)
     server = api.server
     try:
         with _session(coordinator, api, addon.timeout_seconds) as session:
@@ -212,9 +215,54 @@ async def _upgrade(
         ADDON_TABLE.put(coordinator.records, await _observed(api, record, history))
         if api.server != server:
             raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
-        if has_new_kinds and not history:  # Helm 4 does not wait for the CRDs that it has just created (helm#32671)
+        if unserved and not history:  # Helm 4 does not wait for the CRDs that it has just created (helm#32671)
             raise NotServed(error.message) from error
+        if unserved:
+            kinds = ", ".join(f"{kind} of {version}" for version, kind in sorted(unserved))
+            raise HelmFailed(
+                error.message,
+                f"the cluster does not serve {kinds}: choose a chart version or values that use another API version, "
+                "or install its CRD with an earlier add-on; then run `kfctl apply -f cluster.yaml`",
+            ) from error
         raise
+
+
+def _type(found: Object) -> tuple[str, str]:
+    return found["apiVersion"], found["kind"]
+
+
+async def _unserved(api: KubernetesClient, objects: Sequence[Object]) -> set[tuple[str, str]]:
+    """Return the API versions and kinds of these objects that the API server does not have."""
+    found = set()
+    for each in {*map(_type, objects)}:
+        try:
+            await api.is_namespaced(*each)
+        except NotServed:
+            found.add(each)
+    return found
+
+
+async def _forget_removed_apis(
+    api: KubernetesClient, revision: Revision, wanted: Sequence[Object], needed: Collection[tuple[str, str]]
+) -> None:
+    """Take the APIs that are no longer served out of a revision, from which helm could not upgrade otherwise.
+
+    An object gets the API version that it has in `wanted`. One that is not wanted is left to pruning. The APIs in
+    `needed` stay, because the upgrade fails without them anyway.
+    """
+    manifest = (await releases.content(api, revision)).manifest
+    documents = await _parse(manifest)
+    removed = await _unserved(api, [each for _, each in documents]) - {*needed}
+    versions = {(each["kind"], each["metadata"]["name"]): each["apiVersion"] for each in wanted}
+    for text in {text for text, each in documents if _type(each) in removed}:
+        kept = []
+        for each in releases.objects(text):
+            version = versions.get((each["kind"], each["metadata"]["name"]))
+            if version := version if _type(each) in removed else each["apiVersion"]:
+                kept.append(document.encode(each | {"apiVersion": version}).decode())
+        manifest = manifest.replace(text, "---".join(f"\n# Changed by Kubefort\n{each}\n" for each in kept) or "\n")
+    if removed:
+        await releases.set_manifest(api, revision, manifest)
 
 
 async def render(

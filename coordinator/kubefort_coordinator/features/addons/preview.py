@@ -1,4 +1,4 @@
-"""List the hooks and the deletions of a change of the add-ons, for `kfctl plan`. Nothing is changed."""
+"""List the hooks, deletions and replaced secrets of a change of the add-ons, for `kfctl plan`. Nothing is changed."""
 
 from __future__ import annotations
 
@@ -15,8 +15,16 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.addons import charts, content, drift, manifests, prune, releases
-from kubefort_coordinator.features.addons.records import AddonRecord, ObjectRef
+from kubefort_coordinator.features.addons import (
+    charts,
+    content,
+    drift,
+    generated,
+    manifests,
+    prune,
+    releases,
+)
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
 
 TIMEOUT_S = 60.0
 _CRD = "CustomResourceDefinition"
@@ -40,7 +48,10 @@ def _name(found: Object) -> str:
 
 @dataclass
 class _Preview:
-    """`objects` has each listed add-on's objects by its key, and `apis` the API versions that their CRDs define."""
+    """`objects` has each listed add-on's objects by its key, and `apis` the API versions that their CRDs define.
+
+    `installed` has the kind and the name of each object that any add-on has now.
+    """
 
     coordinator: Coordinator
     api: KubernetesClient
@@ -48,8 +59,11 @@ class _Preview:
     lines: list[str] = field(default_factory=list)
     objects: dict[str, set[tuple[str, ...]]] = field(default_factory=lambda: defaultdict(set))
     apis: list[str] = field(default_factory=list)
+    installed: set[tuple[str, str]] = field(default_factory=set)
 
     async def run(self, cluster: Cluster) -> None:
+        records = ADDON_TABLE.all(self.coordinator.records)
+        self.installed = {(ref.kind, ref.name) for each in records for ref in (*each.objects, *each.stale)}
         listed = [content.record_of(self.coordinator, each) for each in cluster.all_addons]
         for addon, record in zip(cluster.all_addons, listed, strict=True):
             try:
@@ -72,6 +86,7 @@ class _Preview:
         if addon.chart is None:
             for each in content.objects(coordinator, addon):
                 self._claim(addon, record, each)
+                await self._note_secret(addon, record, each)
             skipped = content.objects(coordinator, addon, skipped=True)
             self._note(record, "skip the Helm hook", map(_name, skipped))
             self._note(record, "delete and recreate", await manifests.replacements(coordinator, api, addon))
@@ -91,7 +106,22 @@ class _Preview:
             self._claim(addon, record, releases.objects(text)[0] if each["kind"] == _CRD else each)
         replaced = await charts.replacements(coordinator, api, record, [each for _, each in objects])
         self._note(record, "delete and recreate", replaced)
+        caveat = ", unless the chart reads the current ones from the cluster" * generated.may_look_up(chart)
+        for _, each in objects:
+            await self._note_secret(addon, record, each, caveat)
+        others = [each for _, each in objects if not generated.is_secret(each) and self._is_installed(each)]
+        if others:
+            again = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
+            changing = generated.unstable(others, [each for _, each in again])
+            self._note(record, "replace the generated values in", (_name(each) + caveat for each in changing))
         return True
+
+    async def _note_secret(self, addon: Addon, record: AddonRecord, found: Object, caveat: str = "") -> None:
+        if generated.is_secret(found) and (keys := await generated.replaced_keys(self.api, found, addon.namespace)):
+            self._note(record, "replace the values of", [f"{', '.join(keys)} in {_name(found)}{caveat}"])
+
+    def _is_installed(self, found: Object) -> bool:
+        return (found["kind"], found["metadata"]["name"]) in self.installed
 
     def _claim(self, addon: Addon, record: AddonRecord, found: Object) -> None:
         self.apis += api_versions_of(found)

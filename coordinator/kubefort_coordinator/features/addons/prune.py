@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.model.addons import Addon
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.addons import charts, content, inventory
 from kubefort_coordinator.features.addons.helm import HelmFailed
@@ -159,5 +159,5 @@ async def _hand_over(api: KubernetesClient, ref: ObjectRef, old: AddonRecord, ne
     if not old.namespace and not new.namespace:
         metadata = {"name": ref.name} | ({"namespace": ref.namespace} if ref.namespace else {})
         empty = {"apiVersion": ref.api_version, "kind": ref.kind, "metadata": metadata}
-        with contextlib.suppress(ApiError):  # the object needs them
+        with contextlib.suppress(ApiError, NotServed):  # the object needs them, or its old API is gone
             await api.apply(empty, inventory.field_manager(old.name))

@@ -79,19 +79,13 @@ async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str)
     upgraded, only installed again.
     """
 
-    async def write(release: bytes) -> None:
-        packed = base64.b64encode(await asyncio.to_thread(gzip.compress, release)).decode()
-        patch = {"metadata": {"labels": {"status": revision.status}}, "stringData": {"release": packed}}
-        await api.patch("Secret", revision.secret, patch, revision.namespace)
-
     async def put_back() -> None:
         if await api.metadata("Secret", revision.secret, revision.namespace):
-            await write(original)
+            await _write(api, revision, original)
 
     original = await _read(api, revision)
-    fields = msgspec.json.decode(original, type=dict[str, msgspec.Raw])
     try:
-        await write(msgspec.json.encode({**fields, "manifest": manifest}))
+        await set_manifest(api, revision, manifest)
         yield
     except KubefortError:
         await put_back()
@@ -100,6 +94,18 @@ async def uninstalling(api: KubernetesClient, revision: Revision, manifest: str)
         with contextlib.suppress(KubefortError, TimeoutError):
             await within(_PUT_BACK_S, put_back())
         raise
+
+
+async def set_manifest(api: KubernetesClient, revision: Revision, manifest: str) -> None:
+    """Replace the objects that Helm believes a revision to have."""
+    fields = msgspec.json.decode(await _read(api, revision), type=dict[str, msgspec.Raw])
+    await _write(api, revision, msgspec.json.encode({**fields, "manifest": manifest}))
+
+
+async def _write(api: KubernetesClient, revision: Revision, release: bytes) -> None:
+    packed = base64.b64encode(await asyncio.to_thread(gzip.compress, release)).decode()
+    patch = {"metadata": {"labels": {"status": revision.status}}, "stringData": {"release": packed}}
+    await api.patch("Secret", revision.secret, patch, revision.namespace)
 
 
 async def _read(api: KubernetesClient, revision: Revision) -> bytes:

@@ -268,7 +268,7 @@ class KubernetesClient:
 
     async def patch(self, kind: str, name: str, patch: Object, namespace: str = "", api_version: str = "v1") -> Object:
         """Apply a JSON merge patch: null removes a field, and a list replaces a list."""
-        path = object_path(api_version, await self._kind(api_version, kind), namespace, name)
+        path = await self._served_path(api_version, kind, namespace, name)
         return await self.request("PATCH", f"{path}?{urlencode({'fieldManager': FIELD_MANAGER})}", patch, MERGE)
 
     async def delete(

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from tests.lab import artifacts
 from tests.support.coordinator.addons import DATA, Object, Site, site_of, thing
 from tests.support.parity.api_server import ApiServer, api_server
+from tests.support.servers.processes import eventually
 
 HELM = {"3.9": "v1.20.0", "3": "v1.34.0", "4": "v1.36.0"}
 """A Helm version → a Kubernetes version for which the lab uses it."""
@@ -576,3 +577,67 @@ async def test_a_chart_can_use_its_own_crds(site: Site, monkeypatch: pytest.Monk
     files.write(site.directory / "web/crds/toy.yaml", document.encode(crd))
     await site.apply(addon)
     assert await site.get("Toy", "ball", f"{group}/v1")
+
+
+async def test_the_plan_names_the_generated_values_that_it_replaces(site: Site) -> None:
+    await site.apply(site.example("old", "random-secret-chart"))
+    before, renamed = (await site.get("Secret", "database"))["data"], site.example("new", "random-secret-chart")
+    assert [each for each in await site.plan(renamed) if "replace" in each] == [
+        "addons.new: replace the values of password in Secret database"
+    ]
+    await site.apply(renamed)
+    assert (await site.get("Secret", "database"))["data"] != before
+
+    objects = config_map("a", seed="{{ randAlphaNum 20 }}"), PAGE, thing("Secret", "fixed", stringData={"a": "b"})
+    await site.apply(site.chart("web", *objects, values={"text": "one"}))
+    assert (await site.plan(site.chart("web", *objects, values={"text": "two"})))[1:] == [
+        "addons.web: replace the generated values in ConfigMap a"
+    ]
+
+
+@pytest.fixture
+async def crd(server: ApiServer) -> AsyncIterator[Object]:
+    """Return the CRD of Toy, and delete it afterwards, because the tests share the server."""
+    (found,) = manifests.load(DATA / "toy-crd.yaml")
+    yield found
+    name = found["kind"], found["metadata"]["name"], "", found["apiVersion"]
+    await server.client.delete(*name)
+
+    async def is_gone() -> None:
+        assert await server.client.get(*name) is None
+
+    await eventually(is_gone)
+
+
+async def test_a_release_with_an_api_that_is_no_longer_served_is_upgraded(site: Site, crd: Object) -> None:
+    api, group = site.server.client, "toys.example.org"
+
+    async def serve_the_old_api(served: bool) -> None:
+        crd["spec"]["versions"][1]["served"] = served
+        await api.apply(crd)
+
+        async def is_discovered() -> None:
+            known = await site.coordinator.kubernetes().api_versions()
+            assert (f"{group}/v1/Toy" in known, f"{group}/v1beta1/Toy" in known) == (True, served)
+
+        await eventually(is_discovered)
+
+    def labelled(version: str) -> Object:
+        found = thing("Toy", "kite", f"{group}/{version}")
+        return found | {"metadata": {"name": "kite", "labels": {version: "yes"}}}
+
+    await serve_the_old_api(True)
+    toys = site.chart("toys", labelled("v1beta1"), thing("Toy", "dropped", f"{group}/v1beta1"), config_map("a"))
+    await site.apply(site.example("old", "old-api-chart", values={"api": "v1beta1"}), toys)
+    ball = (await site.get("Toy", "ball", f"{group}/v1"))["metadata"]["uid"]
+    await serve_the_old_api(False)
+
+    state = await site.apply(site.example("old", "old-api-chart", values={"api": "v1beta1", "a": 1}), status="failed")
+    assert f"{group}/v1beta1" in state.hint
+    toys = site.chart("toys", labelled("v1"), config_map("a"))
+    await site.apply(site.example("old", "old-api-chart", values={"api": "v1"}), toys)
+    found = {
+        each["metadata"]["name"]: each["metadata"] for each in await api.list("Toy", site.namespace, f"{group}/v1")
+    }
+    assert ({*found}, found["ball"]["uid"], await site.reasons()) == ({"ball", "kite"}, ball, [])
+    assert {"v1", "v1beta1"} & {*found["kite"]["labels"]} == {"v1"}
