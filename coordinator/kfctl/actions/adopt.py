@@ -36,7 +36,7 @@ from kfctl.local import coordinator_setup, disks, this_host
 from kfctl.output.formatting import print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
 
-MAY_DIFFER = {name for name, setting in SETTINGS.items() if setting.adopt}
+MAY_DIFFER = {name for name, setting in SETTINGS.items() if setting.adopt} | {"complete"}
 """Fields in which the operator's cluster.yaml may differ from the discovered configuration."""
 
 EDIT = "run `kfctl adopt --dry-run >cluster.yaml`, edit the file, then run `kfctl adopt --config cluster.yaml`"

@@ -22,7 +22,7 @@ from kfctl.actions import bundles, upgrade_target
 from kfctl.actions.operation import follow_queue
 from kfctl.actions.upgrade_target import Target
 from kfctl.api.client import Client, call
-from kfctl.cli.options import Output
+from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.output.formatting import echo_json, with_defaults
 from kfctl.output.progress import reporter
@@ -53,9 +53,9 @@ def show(
     for warning in plan.warnings:
         _to_stderr(f"warning: {warning}")
     if output == "json":
-        echo_json({"changed": changed, "differences": plan.differences, "operations": plan.operations})
+        echo_json({"changed": changed, **_values(plan)})
     else:
-        click.echo(_page(plan) if changed else "No changes.")
+        click.echo(_page(plan) if changed else "\n\n".join(["No changes.", *_omissions(plan)]))
     return changed
 
 
@@ -68,7 +68,10 @@ def apply(
     flags: ApplyArguments = NO_FLAGS,
     directories: Sequence[Path] = (),
 ) -> None:
-    """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails."""
+    """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails.
+
+    Unless `flags.yes` is set, ask before the removals of a complete file. Raises Refused if the answer is no.
+    """
     report = reporter(output)
     target = call(config, lambda client: _upgrade(client, file, sources, report.note, directories))
     for directory in directories:
@@ -78,13 +81,28 @@ def apply(
         call(config, lambda client: send(client, file, dry_run=True, flags=awaiting))  # find errors first
         upgrade_target.download(config, target, sources, report)
 
-    async def run(client: Client) -> Plan:
-        if target:
+    async def preview(client: Client) -> Plan | None:
+        if target or (not flags.yes and (await _read(client, file))[1].complete):
             with contextlib.suppress(Refused):  # the request itself is refused too, unless it is running already
-                _announce(await send(client, file, dry_run=True, flags=flags), output)
+                return await send(client, file, dry_run=True, flags=flags)
+        return None
+
+    shown = call(config, preview)
+    shown = shown if shown and (target or shown.removals) else None
+    if shown:
+        _announce(shown, output)
+        if shown.removals and not flags.yes:
+            for part in _omissions(shown) if output == "json" else ():
+                _to_stderr(part)
+            confirm(f"Apply {file}, with the removals that are listed above?")
+            flags = replace(flags, confirmed=shown.removals)
+
+    async def run(client: Client) -> Plan:
         plan = await send(client, file, dry_run=False, flags=flags)
         for warning in plan.warnings:
             _to_stderr(f"warning: {warning}")
+        for part in () if shown else _omissions(plan):
+            _to_stderr(part)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
         return plan
@@ -132,8 +150,17 @@ async def _upgrade(
 
 
 def _announce(plan: Plan, output: Output) -> None:
-    values = {"type": "plan", "differences": plan.differences, "operations": plan.operations}
+    values = {"type": "plan", **_values(plan)}
     click.echo(json.dumps(with_defaults(values)) if output == "json" else f"{_page(plan)}\n")
+
+
+def _values(plan: Plan) -> dict[str, object]:
+    return {name: getattr(plan, name) for name in ("differences", "removals", "kept", "operations")}
+
+
+def _omissions(plan: Plan) -> list[str]:
+    lists = {"Kept, although the file omits them:": plan.kept, "Removed, or reset to the default:": plan.removals}
+    return ["\n  ".join([title, *lines]) for title, lines in lists.items() if lines]
 
 
 def _page(plan: Plan) -> str:
@@ -141,4 +168,4 @@ def _page(plan: Plan) -> str:
     for state in plan.operations:
         lines = [*(phase.title for phase in state.phases), *(f"Warning: {each}." for each in state.warnings)]
         parts.append("\n  ".join([f"{state.title}:", *lines]))
-    return "\n\n".join(parts)
+    return "\n\n".join([*parts, *_omissions(plan)])

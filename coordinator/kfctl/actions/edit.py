@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 from kubefort.config.kubectl_yaml import dump
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import Refused
 from kubefort.system import files
 
 from kfctl.api.client import call
@@ -19,11 +19,11 @@ from kfctl.output.progress import reporter
 
 HEADER = """\
 # Edit the settings, save the file and close the editor. An unchanged file cancels the edit.
-# Deleting a setting does not reset it, so write its default value instead. Use absolute paths for files.
+# Deleting a setting resets it to its default, after a confirmation. Use absolute paths for files.
 """
 
 
-def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], None]) -> None:
+def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool]) -> None:
     """Apply the cluster.yaml that the operator has edited. Raises Refused if the cluster has changed meanwhile."""
     before = call(config, lambda client: client.cluster_file())
     original = HEADER + dump(before, sort_keys=False)
@@ -36,11 +36,13 @@ def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], None
         return
     file = Path(tempfile.mkdtemp(prefix="kfctl-edit-")) / "cluster.yaml"
     files.write(file, edited, 0o600)
+    is_applied = False
     try:
         if call(config, lambda client: client.cluster_file()) != before:  # the file would revert that change
             raise Refused("cannot apply the edit: the cluster's settings have changed meanwhile", "edit them again")
-        apply_file(file, output)
-    except KubefortError:
-        click.echo(f"Your changes are kept in {file}. To apply them, run `kfctl apply -f {file}`.", err=True)
-        raise
-    shutil.rmtree(file.parent)
+        is_applied = apply_file(file, output)
+    finally:
+        if is_applied:
+            shutil.rmtree(file.parent)
+        else:
+            click.echo(f"Your changes are kept in {file}. To apply them, run `kfctl apply -f {file}`.", err=True)

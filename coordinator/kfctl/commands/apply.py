@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the flags of `kfctl apply`, and pass `apply_file`: a function that applies a file with these flags."""
+    """Add the flags of `kfctl apply`, and pass `apply_file`: a function that applies a file with these flags.
+
+    It returns False after a dry run.
+    """
 
     @click.option(
         "--remove-pod-network", is_flag=True, help="Allow the removal of the add-on that provides the pod network."
@@ -34,7 +37,7 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @bundle_option
     @source_options
     @timeout_option("4h")
-    @mutating()
+    @mutating(yes="Do not ask before the removals of a complete file.")
     @functools.wraps(function)
     def wrapper(
         *,
@@ -45,6 +48,7 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         sources: Sources,
         timeout: float,
         dry_run: bool,
+        yes: bool,
         **values: Any,
     ) -> Any:
         from kubefort.model.operation import ApplyArguments
@@ -52,15 +56,15 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         from kfctl.actions.apply import apply, show
 
         config = config_of(click.get_current_context())
-        flags = ApplyArguments(
-            "", b"", {}, remove_pod_network, skip_delete_hooks, options.drain, options.bandwidth, options.ignored_checks
-        )
+        upgrade = options.drain, options.bandwidth, options.ignored_checks
+        flags = ApplyArguments("", b"", {}, remove_pod_network, skip_delete_hooks, *upgrade, yes=yes)
 
-        def apply_file(file: Path, output: Output) -> None:
+        def apply_file(file: Path, output: Output) -> bool:
             if dry_run:
                 show(config, file, sources, output, options.applied_to(flags), bundles)
             else:
                 apply(config, file, sources, timeout, output, options.applied_to(flags), bundles)
+            return not dry_run
 
         return function(apply_file=apply_file, **values)
 
@@ -73,7 +77,7 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
 )
 @output_option
 @apply_options
-def command(file: Path, output: Output, apply_file: Callable[[Path, Output], None]) -> None:
+def command(file: Path, output: Output, apply_file: Callable[[Path, Output], bool]) -> None:
     """Apply a changed cluster.yaml to the running cluster.
 
     Use this command to change any setting, including run modes, the load balancer and the coordinator's store. For a
@@ -84,10 +88,12 @@ def command(file: Path, output: Output, apply_file: Callable[[Path, Output], Non
     Files that need no restart go to all hosts at once. Add-ons are installed, changed and removed last.
 
     A newer kubernetesVersion upgrades the cluster as `kfctl upgrade apply --multi-minor` does, with the same flags for
-    bundles, drains and preflight checks. The command prints the plan first, and does not ask for confirmation.
+    bundles, drains and preflight checks. The command prints the plan first.
 
-    Settings that the file omits keep their current values. If the file changes an immutable setting, the command fails
-    before it changes anything.
+    Settings that the file omits keep their current values. If the file has `complete: true`, as the output of
+    `kfctl config view` does, they get their defaults instead, and the command asks before it removes anything. An
+    omission never removes a host, data or a key. If the file changes an immutable setting, the command fails before it
+    changes anything.
 
     The coordinator queues the operations that the file needs, and continues if you close kfctl. To follow them again,
     run the same command or `kfctl operation watch`. If one stops, the rest stay queued until you resume it.

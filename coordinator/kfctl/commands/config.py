@@ -28,6 +28,7 @@ def view(context: click.Context, output: str) -> None:
     """Print the running cluster as a cluster.yaml.
 
     The output has every setting and every host, including the changes of other commands. Applying it changes nothing.
+    It has `complete: true`, so applying it later undoes the changes made since.
 
     Files, add-on values, environment variables and credentials appear as references, such as stored:3f2a... A reference
     works from any machine, but only for this cluster, and until you replace its value. The command needs the role
@@ -53,14 +54,15 @@ def view(context: click.Context, output: str) -> None:
 @output_option
 @apply_options
 @click.pass_context
-def edit(context: click.Context, output: Output, apply_file: Callable[[Path, Output], None]) -> None:
+def edit(context: click.Context, output: Output, apply_file: Callable[[Path, Output], bool]) -> None:
     """Edit the settings of the running cluster, and apply them.
 
     The command opens the output of `kfctl config view` in the editor that KUBE_EDITOR, VISUAL or EDITOR names. When you
-    save the file and close the editor, it does the same as `kfctl apply`. If that fails, your file is kept.
+    save the file and close the editor, it does the same as `kfctl apply`. If that fails, and after --dry-run, your
+    file is kept.
 
-    Deleting a setting does not reset it, so write its default value instead. Use absolute paths for files. If you keep
-    your own cluster.yaml, make the same change there.
+    Deleting a setting resets it to its default, after a confirmation. Use absolute paths for files. If you keep your
+    own cluster.yaml, make the same change there.
 
     \b
     Examples:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from kubefort.config import bgp, fields, kubeadm_forms, schema_check, strict_yaml
+from kubefort.config import bgp, complete, fields, kubeadm_forms, schema_check, strict_yaml
 from kubefort.config.validation import Problem, validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
@@ -32,6 +32,7 @@ __all__ = [
     "read",
     "schema",
     "validate",
+    "with_kept",
 ]
 
 Named = Mapping[str, Any]
@@ -46,6 +47,10 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
     """Version of the file format."""
     kind: Literal["Cluster"]
     """Kind of the document."""
+    complete: bool = False
+    """Whether the file describes the whole cluster, as the output of `kfctl config view` does. If so, `kfctl apply`
+    gives an [omitted setting](../tasks/change-settings.md#what-an-omitted-setting-means) its default. If not, the
+    setting stays as it is."""
     kubernetes_version: str = ""
     hosts: tuple[HostEntry, ...] = ()
     """Hosts that `kfctl init` waits for. If empty, the cluster starts with one host, and others join with tokens.
@@ -74,24 +79,28 @@ def problems(
 ) -> tuple[ClusterFile | None, list[str], list[str]]:
     """Check cluster.yaml and return (file, errors, warnings). Each message starts with `name:line:column: `.
 
-    The file is None if it does not match the schema. If `current` (a running cluster) is given, omitted settings keep
-    their current values and the file need not list every host. Raises InvalidInput if the content is not valid YAML.
+    The file is None if it does not match the schema. If `current` (a running cluster) is given, the file need not list
+    every host, and omitted settings keep their current values, unless the file is complete (see `with_kept`). Raises
+    InvalidInput if the content is not valid YAML.
     """
     source = strict_yaml.parse(content, name)
     stand_in = _read_minor_version(source, current)
     found = kubeadm_forms.normalize(source) or schema_check.problems(source.data, ClusterFile)
     file: ClusterFile | None = None
+    data: Any = source.data
     if not found:
         try:
-            file = msgspec.convert(source.data, ClusterFile)
+            file = msgspec.convert(data, ClusterFile)
+            if current and file.complete:
+                file = msgspec.convert(data := with_kept(data, current)[0], ClusterFile)
         except msgspec.ValidationError as error:  # an error that schema_check does not detect
             found = [Problem("", str(error))]
     if file is not None:
         own_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
-        if own_encryption and isinstance(source.data, dict) and "encryptionAtRest" not in source.data:
+        if own_encryption and "encryptionAtRest" not in data:
             file = msgspec.structs.replace(file, encryption_at_rest=False)
         checked = msgspec.structs.replace(file, kubernetes_version=stand_in or file.kubernetes_version)
-        found = validate(overlay(current, checked, source.data) if current else checked.cluster("v1.36.0"), file.hosts)
+        found = validate(overlay(current, checked, data) if current else checked.cluster("v1.36.0"), file.hosts)
         found = [each for each in found if current is None or each.path != "hosts"]
         if current is None:
             found += (each for each in bgp.problems(checked, file.hosts) if each not in found)
@@ -119,8 +128,14 @@ def _read_minor_version(source: strict_yaml.Source, current: Cluster | None) -> 
     return ""
 
 
+def with_kept(data: Named, current: Cluster) -> tuple[Named, list[tuple[str, str]]]:
+    """Return a complete file with the current values of what it may not omit, and their paths with the reasons."""
+    return complete.with_kept({**data}, current, ClusterFile(api_version="kubefort.dev/v1", kind="Cluster"))
+
+
 def overlay(current: Cluster, file: ClusterFile, explicit: Named) -> Cluster:
-    """Return the running cluster with the settings that the file sets."""
+    """Return the running cluster with the settings that the file sets. A complete file sets all."""
+    explicit = complete.everything(explicit, current) if file.complete else explicit
     given = {
         each.name: getattr(file, each.name) for each in msgspec.structs.fields(Cluster) if each.encode_name in explicit
     }
@@ -158,9 +173,10 @@ def load(path: Path) -> tuple[ClusterFile, list[str]]:
 
 def explicit_settings(content: bytes, name: str) -> Named:
     """Return the settings that a valid cluster.yaml sets explicitly, without defaults."""
-    data = strict_yaml.parse(content, name).data
-    assert isinstance(data, dict)
-    return data
+    source = strict_yaml.parse(content, name)
+    kubeadm_forms.normalize(source)
+    assert isinstance(source.data, dict)
+    return source.data
 
 
 def schema() -> bytes:

@@ -293,6 +293,7 @@ class Setting(NamedTuple):
         on_hosts: Whether hosts get the value in their spec. If not, only the coordinator acts on it.
         public: Whether every role sees the value in full, because it cannot hold a credential.
         adopt: Whether `kfctl adopt --config` accepts another value than the one that it discovered.
+        kept: Why a list keeps its entries if a complete cluster.yaml omits it. Otherwise it gets its default.
     """
 
     change: Literal["never", "at-once", "rollout", "operation"] = "never"
@@ -301,9 +302,12 @@ class Setting(NamedTuple):
     on_hosts: bool = True
     public: bool = False
     adopt: bool = False
+    kept: str = ""
 
 
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+_ADDONS = Setting("operation", on_hosts=False, kept="removing an add-on can delete data")
+KEEPS_KEYS = "an omission removes no key"
 _UNREADABLE_SECRETS = "during the rollout, some API servers could not read the Secrets that others write"
 
 
@@ -347,7 +351,7 @@ class Cluster(Document, frozen=True):
     """`routed` adds routes between hosts, through a tunnel if they are on [different subnets](../tasks/racks.md), and
     does not enforce NetworkPolicy. With `manifest`, an add-on provides the pod network. With `external`, you install
     one."""
-    pod_network_manifests: Annotated[tuple[str, ...], Setting("operation", on_hosts=False)] = ()
+    pod_network_manifests: Annotated[tuple[str, ...], _ADDONS] = ()
     """Shorthand for a first add-on named `pod-network` with these `manifests`."""
     container_runtime: Annotated[ContainerRuntime, Setting("rollout", ("containerd",), public=True)] = (
         ContainerRuntime()
@@ -390,7 +394,7 @@ class Cluster(Document, frozen=True):
     """Store for the coordinator state. `etcd` runs [a coordinator on every control-plane
     host](../tasks/three-coordinators.md), and `sqlite` runs one. `auto` switches to `etcd` once there are three
     control-plane hosts, unless etcd is external."""
-    files: Annotated[tuple[HostFile, ...], Setting("rollout")] = ()
+    files: Annotated[tuple[HostFile, ...], Setting("rollout", kept="they can hold keys")] = ()
     """[Files](../tasks/files.md) to write on the hosts and mount into components.
 
     Example: [{path: /etc/kubernetes/audit-policy.yaml, source: audit-policy.yaml}]
@@ -427,7 +431,9 @@ class Cluster(Document, frozen=True):
     """Cluster DNS. With `none`, you install your own."""
     etcd_cert_sans: Annotated[tuple[str, ...], Setting(public=True, adopt=True)] = ()
     """Additional names and IP addresses for etcd's server and peer certificates."""
-    trusted_keys: Annotated[tuple[str, ...], Setting("at-once", on_hosts=False, public=True, adopt=True)] = ()
+    trusted_keys: Annotated[
+        tuple[str, ...], Setting("at-once", on_hosts=False, public=True, adopt=True, kept=KEEPS_KEYS)
+    ] = ()
     """Public keys in PEM. If there are any, bundles and self-upgrade packages must be [signed](../tasks/signing.md)
     with one of them."""
     profile: Annotated[Literal["none", "cis"], Setting("rollout", ("kubelet", *_CONTROL_PLANE), public=True)] = "none"
@@ -435,7 +441,7 @@ class Cluster(Document, frozen=True):
     profiling: Annotated[bool, Setting("rollout", _CONTROL_PLANE, public=True)] = True
     """Whether the API server, the controller manager and the scheduler serve `/debug/pprof`. Always off with `profile:
     cis`."""
-    addons: Annotated[tuple[Addon, ...], Setting("operation", on_hosts=False)] = ()
+    addons: Annotated[tuple[Addon, ...], _ADDONS] = ()
     """[Add-ons](../tasks/addons.md): manifests and Helm charts, which are installed in order. `kfctl apply` removes an
     add-on that you delete from the list.
 

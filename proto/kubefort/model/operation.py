@@ -309,6 +309,8 @@ class ApplyArguments(RolloutOptions, frozen=True):
     `stored` maps each file that it names to the file's reference on the coordinator (see kubefort.model.host_files).
     `drain`, `bandwidth` and `ignored_checks` apply to an upgrade. `awaited_bundles` are the versions that kfctl has yet
     to add. While one is missing, the plan of an upgrade has only differences.
+
+    The request is refused if its plan has `removals` other than those in `confirmed`, unless `yes` is set.
     """
 
     name: str
@@ -320,6 +322,8 @@ class ApplyArguments(RolloutOptions, frozen=True):
     bandwidth: int = 0
     ignored_checks: tuple[str, ...] = ()
     awaited_bundles: tuple[str, ...] = ()
+    confirmed: tuple[str, ...] = ()
+    yes: bool = False
 
 
 UpgradableComponent = Literal["etcd", "kubelet", "containerd"]
@@ -468,8 +472,11 @@ class Plan(Document, frozen=True):
     """The operations that a request needs, in order; empty if there is nothing to change.
 
     `differences` has one line for each setting that changes. `warnings` are about the request, such as a cluster.yaml.
+    `removals` names what the operator must confirm, and `kept` what stays although the request omits it, and why.
     """
 
     operations: tuple[OperationState, ...] = ()
     differences: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    removals: tuple[str, ...] = ()
+    kept: tuple[str, ...] = ()

@@ -234,7 +234,8 @@ class Redactor:
 
     def _plan(self, plan: Plan) -> Plan:
         operations = tuple(map(self._operation, plan.operations))
-        return Plan(operations, tuple(map(self._text, plan.differences)), tuple(map(self._text, plan.warnings)))
+        texts = (plan.differences, plan.warnings, plan.removals, plan.kept)
+        return Plan(operations, *(tuple(map(self._text, each)) for each in texts))
 
     def _event(self, event: Event) -> Event:
         if event.reason in _QUOTING_EVENTS:

@@ -30,11 +30,15 @@ class Steps:
     """A planner's result: `operations` as (kind, arguments), in order. See Plan for the other fields.
 
     Only the first kind is checked against the running operations. A later one waits for a conflicting operation.
+    If there are `unconfirmed` removals, the steps can only be previewed.
     """
 
     operations: tuple[tuple[str, Document], ...]
     differences: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    removals: tuple[str, ...] = ()
+    kept: tuple[str, ...] = ()
+    unconfirmed: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -80,7 +84,7 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
             warnings = (*first.warnings, *await kind.live_warnings(step, coordinator))
             states.append(msgspec.structs.replace(first, warnings=warnings))
         differences += await kind.details(step, coordinator)
-    return Plan(tuple(states), differences, steps.warnings)
+    return Plan(tuple(states), differences, steps.warnings, steps.removals, steps.kept)
 
 
 def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator, requested_by: str = "") -> Plan:
@@ -105,13 +109,16 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
             )
         return Plan(_states(runner, coordinator, id))
     steps = planner.plan(arguments, coordinator)
+    if steps.unconfirmed:
+        hint = "nothing was changed; re-run the command and confirm, or pass --yes"
+        raise Refused(f"cannot remove without a confirmation: {'; '.join(steps.unconfirmed)}", hint)
     replanned = [(name, journal.stored(step)) for name, step in steps.operations]
     with coordinator.publisher.transaction():
         for record in earlier:
             if record.deferred and records.operation(record.state.id) is not None:
                 queue.drop_after(coordinator, record.state.after, replanned)
         first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
-    return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings)
+    return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings, steps.removals, steps.kept)
 
 
 def _start_beside(

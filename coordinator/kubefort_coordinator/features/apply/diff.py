@@ -1,6 +1,7 @@
 """Compare a cluster.yaml with the running cluster, and list the operations that remove the differences. Pure.
 
-A setting that the file omits stays as it is. A setting that the file has replaces the current value as a whole.
+A setting that is not `named` stays as it is. One that is replaces the current value as a whole. A complete file names
+every setting (see `omissions`).
 """
 
 from __future__ import annotations

@@ -58,10 +58,11 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     Raises InvalidInput if the file is invalid or changes an immutable setting, and Refused if an operation cannot run.
     """
     # Imported here, so that the YAML parser takes no memory until a file is applied.
-    from kubefort.config import addon_files, loader
+    from kubefort.config import addon_files, complete, loader
 
+    from kubefort_coordinator.features.apply import omissions
     from kubefort_coordinator.features.apply.diff import changes
-    from kubefort_coordinator.features.apply.view import in_effect, with_secrets
+    from kubefort_coordinator.features.apply.view import as_file, in_effect, secret_values, with_secrets
 
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
@@ -69,15 +70,24 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
     named = loader.explicit_settings(arguments.content, arguments.name)
     effective, hosts = in_effect(cluster, coordinator.hosts.members())
+    removals, kept = list[str](), list[str]()
+    if file.complete:
+        running, (written, reasons) = as_file(effective, hosts), loader.with_kept(named, cluster)
+        file, kept = omissions.with_kept_hosts(running, file)
+        kept = [*(f"{path}: {why}" for path, why in reasons), *kept]
+        stored = addon_files.with_stored(file, arguments.stored)
+        removals = omissions.removals(running, stored, written, secret_values(coordinator))
+        file, named = omissions.with_run_modes(file), complete.everything({**written, "hosts": file.hosts}, cluster)
+    kept += omissions.kept_names(cluster, file, named)
     found = changes(effective, hosts, file, named)
     if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
         found = changes(cluster, coordinator.hosts.members(), file, named)
     given = {name: getattr(file, name) for name, key in _ADDON_FIELDS.items() if key in named}
     wanted = addon_files.with_stored(msgspec.structs.replace(cluster, **given), arguments.stored)
     after = msgspec.structs.replace(loader.overlay(cluster, file, named), endpoint=cluster.endpoint)
-    kept = core.wanted(coordinator, after) if coordinator.memory(CoreObjects).missing else {}
+    own = core.wanted(coordinator, after) if coordinator.memory(CoreObjects).missing else {}
     lines, step = addons.changes(
-        coordinator, wanted, [ref for ref in coordinator.memory(CoreObjects).missing if ref in kept]
+        coordinator, wanted, [ref for ref in coordinator.memory(CoreObjects).missing if ref in own]
     )
     step = msgspec.structs.replace(
         step, remove_pod_network=arguments.remove_pod_network, skip_delete_hooks=arguments.skip_delete_hooks
@@ -89,12 +99,14 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
         (name, arguments.applied_to(each) if isinstance(each, RolloutOptions) else each)
         for name, each in found.operations
     ]
+    unconfirmed = () if arguments.yes else tuple(each for each in removals if each not in arguments.confirmed)
+    omitted = tuple(removals), tuple(kept), unconfirmed
     if target := version.target(file.kubernetes_version, coordinator, arguments.awaited_bundles):
         how = "finish the upgrade to" if target == cluster.kubernetes_version else f"{cluster.kubernetes_version} ->"
         found.differences.insert(0, f"kubernetesVersion: {how} {target}")
         if missing := ", ".join(each for each in arguments.awaited_bundles if not coordinator.bundles.has(each)):
             warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {missing}")
-            return Steps((), tuple(found.differences), tuple(warnings))
+            return Steps((), tuple(found.differences), tuple(warnings), *omitted)
         options = UpgradeArguments(target, arguments.drain, False, arguments.bandwidth, arguments.ignored_checks)
         steps = version.with_upgrades(
             steps, arguments.applied_to(options), loader.overlay(cluster, file, named), coordinator
@@ -105,7 +117,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
             "profile: cis rejects new privileged pods outside kube-system, including replacements of running pods; "
             "label each namespace that needs them with pod-security.kubernetes.io/enforce=privileged"
         )
-    return Steps(tuple(steps), tuple(found.differences), tuple(warnings))
+    return Steps(tuple(steps), tuple(found.differences), tuple(warnings), *omitted)
 
 
 def _check(operations: list[tuple[str, Document]], coordinator: Coordinator, target: str) -> None:
@@ -146,7 +158,7 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
-    flags = msgspec.structs.replace(arguments, name="", content=b"", stored={})
+    flags = msgspec.structs.replace(arguments, name="", content=b"", stored={}, confirmed=(), yes=False)
     # JSON omits a default only if it was not given.
     return arguments.content + "".join(arguments.stored.values()).encode() + repr(flags).encode()
 

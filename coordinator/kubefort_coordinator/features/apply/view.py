@@ -56,6 +56,16 @@ def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
     return msgspec.convert(_with_strings(data, value), ClusterFile)
 
 
+def secret_values(coordinator: Coordinator) -> list[str]:
+    """Return the values that `of_cluster` replaces with references."""
+    return [*_with_references(coordinator)[1].values()]
+
+
+def as_file(cluster: Cluster, members: list[HostRecord]) -> ClusterFile:
+    """Return the complete cluster.yaml of these records, with its secrets."""
+    return msgspec.convert(_described(cluster, members), ClusterFile)
+
+
 def in_effect(cluster: Cluster, members: list[HostRecord]) -> tuple[Cluster, list[HostRecord]]:
     """Return the records without the flags and feature gates that an upgrade has dropped, and keeps for a rollback."""
 
@@ -87,7 +97,7 @@ def _with_references(coordinator: Coordinator) -> tuple[Object, dict[str, str]]:
 
 
 def _described(cluster: Cluster, members: list[HostRecord]) -> Object:
-    """Return every setting, also those at their defaults: a setting that a file omits would keep a later change."""
+    """Return every setting, also those at their defaults, so that a return to this file states each value."""
     cluster = replace(
         cluster,
         endpoint="" if _follows(cluster, members) else cluster.endpoint,
@@ -95,7 +105,8 @@ def _described(cluster: Cluster, members: list[HostRecord]) -> Object:
     )
     settings = {name: _all_fields(each) for name, each in _all_fields(cluster).items()}
     hosts = [_entry(cluster, each) for each in sorted(members, key=lambda each: (each.role, each.name))]
-    data: Object = msgspec.to_builtins({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings, "hosts": hosts})
+    head = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
+    data: Object = msgspec.to_builtins({**head, **settings, "hosts": hosts})
     return data
 
 

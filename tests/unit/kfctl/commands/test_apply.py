@@ -131,3 +131,32 @@ def test_an_edit_that_is_not_applied_is_kept(
     (kept,) = tmp_path.glob("kfctl-edit-*/cluster.yaml")
     assert (result.exit_code, str(kept) in result.stderr, fake.requests("StartPlan")) == (1, True, [])
     assert store in kept.read_text()
+
+
+def test_a_dry_run_keeps_the_edit(kfctl: Kfctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    result = edit(kfctl, monkeypatch, "sed -i '$a store: sqlite'", "--dry-run")
+    (kept,) = tmp_path.glob("kfctl-edit-*/cluster.yaml")
+    assert (result.exit_code, str(kept) in result.stderr, "store: sqlite" in kept.read_text()) == (0, True, True)
+
+
+@pytest.mark.parametrize(
+    ("answer", "flags", "started"),
+    [("", (), []), ("n\n", (), []), ("y\n", (), [(("bgp",), False)]), ("", ("--yes",), [((), True)])],
+)
+def test_removals_are_listed_and_confirmed(
+    kfctl: Kfctl, fake: FakeCoordinator, file: str, answer: str, flags: tuple[str, ...], started: list[object]
+) -> None:
+    Path(file).write_bytes(CONTENT + b"complete: true\n")
+    fake.plan, fake.states = Plan((operation(),), removals=("bgp",), kept=("hosts w1",)), [operation("succeeded")]
+    result = kfctl("apply", "-f", file, *flags, input=answer)
+    sent = [document.decode(e.arguments, ApplyArguments, "") for e in fake.requests("StartPlan") if not e.dry_run]
+    assert ([(each.confirmed, each.yes) for each in sent], result.exit_code) == (started, 0 if started else 1)
+    assert [(result.stdout + result.stderr).count(each) for each in ("  bgp\n", "  hosts w1\n")] == [1, 1]
+
+
+def test_a_plan_without_changes_says_what_it_keeps(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
+    fake.plan = Plan(kept=("hosts w1",))
+    result = kfctl("plan", "-f", file)
+    assert (result.exit_code, "hosts w1" in result.stdout) == (0, True)
+    assert json.loads(kfctl("plan", "-f", file, "-o", "json").stdout)["kept"] == ["hosts w1"]

@@ -291,7 +291,8 @@ async def test_a_new_version_in_the_view_shows_the_plan_and_upgrades_through_eac
     shown = json.loads(output[output.index("{") :])
     assert (code, shown) == (
         0,
-        {"changed": True, "differences": [f"kubernetesVersion: {OLD} -> {NEW}"], "operations": []},
+        {"changed": True, "differences": [f"kubernetesVersion: {OLD} -> {NEW}"], "operations": []}
+        | {"removals": [], "kept": []},
     )
     assert not cluster.running.world.coordinator.bundles.has(MIDDLE)
 

@@ -1,30 +1,44 @@
-"""`kfctl config view` prints every setting and no secret, and applying its output changes nothing."""
+"""`kfctl config view` prints every setting and no secret, and applying its output changes nothing.
+
+The output is complete: what it omits returns to its default, or the plan says why not.
+"""
 
 from __future__ import annotations
 
 import gzip
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import msgspec
 import pytest
 from kfctl.actions.validate import validate
 from kubefort.config import addon_files, fields, kubectl_yaml, loader
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model import host_files
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
-from kubefort.model.operation import ApplyArguments, ConfigureArguments
+from kubefort.model.operation import (
+    ApplyArguments,
+    ConfigureArguments,
+    ConvertArguments,
+    NodeChange,
+    PowerSettingsArguments,
+)
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.planner import Steps
+from kubefort_coordinator.core.engine.planner import Steps, start
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import planner, view
 from kubefort_coordinator.features.registry import FEATURES
+
+from tests.support.coordinator.kinds import OPERATION_TYPES
 
 SECRET = "hunter2"
 KEY = """-----BEGIN PUBLIC KEY-----
@@ -248,7 +262,7 @@ def test_every_nested_field_has_a_sample() -> None:
         for each in value.values() if isinstance(value, dict) else value if isinstance(value, tuple) else ():
             yield from changed(each)
 
-    data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **SAMPLES, "hosts": HOSTS}
+    data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True, **SAMPLES, "hosts": HOSTS}
     kinds = [each.cls for _, each in fields.objects(msgspec.inspect.type_info(loader.ClusterFile))]
     declared = {(kind, each.encode_name) for kind in kinds for each in msgspec.structs.fields(kind)}
     assert declared - {*changed(msgspec.convert(data, loader.ClusterFile))} == set(), "add these to SAMPLES or HOSTS"
@@ -329,3 +343,139 @@ def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator,
         plan(coordinator, foreign)
     with pytest.raises(InvalidInput, match="stored:"):  # as `kfctl init` does
         stored_files.require(coordinator, loader.parse(json.dumps(foreign).encode(), "f")[0].cluster("v1.36.2"))
+
+
+COMPLETE = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
+KEPT = {
+    *(KEYS[name] for name, setting in SETTINGS.items() if setting.change == "never"),
+    *("kubernetesVersion", "certSans", "trustedKeys", "files", "addons", "podNetworkManifests"),
+}
+
+
+def paths(lines: tuple[str, ...]) -> list[str]:
+    return [re.split(r": |, | ", each)[0] for each in lines]
+
+
+def configured(steps: Steps) -> ConfigureArguments:
+    (found,) = (step for _, step in steps.operations if isinstance(step, ConfigureArguments))
+    return found
+
+
+@pytest.fixture
+def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the checks of the operations, which need bundles and agents."""
+    monkeypatch.setattr(planner, "_check", lambda *_: None)
+
+
+@pytest.mark.parametrize("key", KEYS.values())
+@pytest.mark.usefixtures("unchecked")
+def test_an_omitted_setting_is_either_a_listed_removal_or_listed_as_kept(coordinator: Coordinator, key: str) -> None:
+    create(coordinator, **{key: SAMPLES[key]}, **NEEDS.get(key, {}))
+    data = view.of_cluster(coordinator)
+    assert (plan(coordinator, data).removals, plan(coordinator, data).kept) == ((), ())
+    del data[key]
+    assert plan(coordinator, data | {"complete": False}) == Steps((), warnings=ANY)
+    steps = plan(coordinator, data)
+    if key in KEPT:
+        assert (steps.operations, steps.removals, paths(steps.kept)) == ((), (), [key])
+    else:
+        assert steps.operations
+        assert {each.split(".")[0] for each in paths(steps.removals)} == {key}
+        assert steps.unconfirmed == steps.removals
+    assert SECRET not in repr((steps.removals, steps.kept, steps.differences))
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_reverting_a_commit_reverts_its_settings(coordinator: Coordinator) -> None:
+    cluster = create(coordinator)
+    for name in ("cp1", "w1"):
+        coordinator.publisher.update_host(name, labels={}, taints=(), run_modes={}, kubelet=HostKubelet(), bmc=None)
+    committed = view.of_cluster(coordinator)
+    flags: dict[str, Any] = {"oidc-issuer-url": "https://login.example.org", "oidc-client-id": "kubernetes"}
+    components = {"kube-apiserver": ComponentSettings(extra_args=flags, extra_envs={"A": SECRET})}
+    components["etcd"] = ComponentSettings("systemd")
+    recorded = coordinator.records.require_cluster().cluster
+    coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(recorded, components=components))
+    w1 = stored_hosts(coordinator)[1]
+    coordinator.publisher.update_host(
+        "w1", labels={"a": "b"}, taints=w1.taints, run_modes=w1.run_modes, kubelet=HostKubelet(w1.kubelet), bmc=w1.bmc
+    )
+
+    steps = plan(coordinator, committed)
+    assert configured(steps).components == {"kube-apiserver": cluster.component("kube-apiserver")}
+    assert configured(steps).nodes == {"w1": NodeChange({"a": None}, (), ("dedicated:NoSchedule",))}
+    assert configured(steps).kubelets == {"w1": HostKubelet()}
+    assert [step for _, step in steps.operations[:-1]] == [
+        PowerSettingsArguments({"w1": None}),
+        ConvertArguments(("etcd",), "static-pod", hosts=("cp1",), cluster_wide=True),
+        ConvertArguments(("kube-proxy",), "static-pod", hosts=("w1",)),
+    ]
+    own = ("labels.a", "taints.dedicated:NoSchedule", "runModes.kube-proxy", "kubelet.maxPods", "bmc")
+    assert paths(steps.removals) == [
+        "components.etcd.runMode",
+        *(f"components.kube-apiserver.extraArgs.{each}" for each in sorted(flags)),
+        "components.kube-apiserver.extraEnvs.A",
+        *(f"hosts.w1.{each}" for each in own),
+    ]
+    with_secret = [each for each, line in zip(paths(steps.removals), steps.removals, strict=True) if each != line]
+    assert with_secret == ["components.kube-apiserver.extraEnvs.A", "hosts.w1.bmc"]
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_an_omitted_host_stays_as_it_is(coordinator: Coordinator) -> None:
+    create(coordinator, components={"kube-scheduler": {"extraArgs": {"v": "2"}}})
+    data = view.of_cluster(coordinator)
+    del data["hosts"][1]["address"]
+    for hosts in ([], data["hosts"][1:]):
+        steps = plan(coordinator, data | {"hosts": hosts})
+        assert (steps.operations, steps.removals, paths(steps.kept)) == ((), (), ["hosts"])
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_an_omission_removes_no_key_and_no_data(coordinator: Coordinator) -> None:
+    flags = {"encryption-provider-config": "/keys/config.yaml", "etcd-prefix": "/old"}
+    volume = {"name": "keys", "hostPath": "/etc/keys", "mountPath": "/keys"}
+    cluster = create(
+        coordinator,
+        components={"kube-apiserver": {"extraArgs": flags | {"v": "2"}, "extraVolumes": [volume]}},
+        files=[{"path": "/etc/keys/config.yaml", "source": "password"}, {"path": "/etc/other", "content": "a"}],
+        etcdSnapshots={"retention": 100, "recipients": SAMPLES["etcdSnapshots"]["recipients"]},
+        containerRuntime={"source": "bundle"},
+        kubelet={"cgroupDriver": "cgroupfs"},
+    )
+    steps = plan(coordinator, COMPLETE | {"files": []})
+    step, old = configured(steps), cluster.component("kube-apiserver")
+    assert step.components == {"kube-apiserver": msgspec.structs.replace(old, extra_args={**flags})}
+    assert step.fields == {"files": json.loads(msgspec.json.encode(cluster.files[:1]))}
+    assert paths(steps.removals) == ["components.kube-apiserver.extraArgs.v", "files./etc/other"]
+    assert {*paths(steps.kept)} == {
+        *("kubernetesVersion", "encryptionAtRest", "containerRuntime.source", "kubelet.cgroupDriver", "hosts"),
+        *("etcdSnapshots.retention", "etcdSnapshots.recipients", "files./etc/keys/config.yaml"),
+        *(f"components.kube-apiserver.extraArgs.{each}" for each in flags),
+        "components.kube-apiserver.extraVolumes.keys",
+    }
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_a_list_that_is_written_loses_its_entries_after_a_confirmation(coordinator: Coordinator) -> None:
+    create(coordinator, trustedKeys=[KEY], addons=SAMPLES["addons"], deadHostSeconds=5)
+    data = view.of_cluster(coordinator)
+    moved = data["addons"][1] | {"namespace": "other"}
+    steps = plan(coordinator, data | {"trustedKeys": [], "addons": [data["addons"][0], moved], "deadHostSeconds": 3})
+    assert paths(steps.removals) == ["trustedKeys", "addons.local", "addons.b"]
+    assert configured(steps).fields == {"trusted_keys": [], "dead_host_seconds": 3}
+
+
+def test_nothing_starts_until_every_removal_is_confirmed(coordinator: Coordinator) -> None:
+    create(coordinator, deadHostSeconds=5, rebootSchedule={"update": True})
+    runner = Runner(coordinator, OPERATION_TYPES)
+    request = ApplyArguments("f", json.dumps(COMPLETE).encode())
+    removals = planner.plan(request, coordinator).removals
+    for confirmed in ((), removals[:1]):
+        with pytest.raises(Refused):
+            start(planner.PLANNER, msgspec.structs.replace(request, confirmed=confirmed), runner, coordinator)
+    assert not coordinator.records.operations()
+    assert planner.plan(msgspec.structs.replace(request, yes=True), coordinator).unconfirmed == ()
+    started = start(planner.PLANNER, msgspec.structs.replace(request, confirmed=removals), runner, coordinator)
+    assert (len(started.operations), len(started.removals)) == (1, 2)
+    assert start(planner.PLANNER, request, runner, coordinator).operations[0].id == started.operations[0].id
