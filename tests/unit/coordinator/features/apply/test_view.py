@@ -426,7 +426,7 @@ def test_an_omitted_host_stays_as_it_is(coordinator: Coordinator) -> None:
     create(coordinator, components={"kube-scheduler": {"extraArgs": {"v": "2"}}})
     data = view.of_cluster(coordinator)
     del data["hosts"][1]["address"]
-    for hosts in ([], data["hosts"][1:]):
+    for hosts in (data["hosts"][:0], data["hosts"][1:]):
         steps = plan(coordinator, data | {"hosts": hosts})
         assert (steps.operations, steps.removals, paths(steps.kept)) == ((), (), ["hosts"])
 
