@@ -127,3 +127,23 @@ def of_host(settings: Bgp | None, host: Host) -> Bgp | None:
 def peers_of(settings: Bgp | None, host: Host) -> tuple[BgpPeer, ...]:
     """Return the peers of a host, or () if BGP is off."""
     return settings.peers_of(host) if settings else ()
+
+
+def passwords_of(settings: Bgp | None, host: Host) -> set[str]:
+    """Return the password files that a host gets."""
+    return {each.password_file for each in peers_of(settings, host) if each.password_file}
+
+
+def reveals_password(settings: Bgp | None, key: str, value: str | None) -> bool:
+    """Return whether setting a label, or removing it with None, can help any host to get a peer's password.
+
+    A host that no longer matches one entry gets the next one with the same address, so a removal can do that too.
+    """
+    peers = settings.peers if settings else ()
+    return any(
+        peer.password_file
+        if peer.host_selector[key] == value
+        else any(later.password_file and later.protocol == peer.protocol for later in peers[index + 1 :])
+        for index, peer in enumerate(peers)
+        if key in peer.host_selector
+    )

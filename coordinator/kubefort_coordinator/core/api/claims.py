@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import canonical, service_address
-from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model import bgp
+from kubefort.model.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.model.service_addresses import in_pool
 from kubefort.system.retry import within
 
@@ -45,6 +46,19 @@ def check_labels(record: ClusterRecord, token: TokenRecord, name: str) -> None:
         raise Refused(
             f"the name {name} is reserved for a node with the label {trusted[0]}, and this token is for any new host",
             f"run `kfctl token create --role {token.role} --host {name}`, then run the command that it prints",
+        )
+
+
+def check_passwords(record: ClusterRecord, token: TokenRecord, name: str, records: Records) -> None:
+    """Raise Refused if a new host's name or labels select a BGP password, unless an admin created the token."""
+    labels, settings = {**token.labels, **record.labels_and_taints_of(name).labels}, record.cluster.bgp
+    own, common = (
+        bgp.passwords_of(settings, each) for each in (HostEntry(name, WORKER, labels=labels), HostEntry("", WORKER))
+    )
+    if own - common and (creator := records.operator(token.created_by)) and creator.role != "admin":
+        raise Refused(
+            f"{name} would receive the password of a BGP peer, and this token was not created by an admin",
+            "ask an admin to run `kfctl token create`, then run the command that it prints",
         )
 
 

@@ -216,6 +216,7 @@ class Enrolment(EnrolmentServiceServicer):
                 ignored_checks=ignored or known.ignored_checks,
             )
         claims.check_labels(cluster, token, facts.hostname)
+        claims.check_passwords(cluster, token, facts.hostname, self._coordinator.records)
         index = free_pod_index(self._coordinator.records.hosts())
         pod_cidrs(cluster.cluster, index)
         declared = cluster.labels_and_taints_of(facts.hostname)

@@ -14,13 +14,14 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from kubefort.model import document
+from kubefort.model import bgp, document
 from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import WORKER
 from kubefort.model.operation import RolloutOptions
 
 from kubefort_coordinator.core.api.access import ACCESS
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.operation import OperationType, interruption
 from kubefort_coordinator.core.operations.registry import operation_types, planners
@@ -83,12 +84,12 @@ def role_for_request(method: str, request: Any, coordinator: Coordinator) -> Ope
         return _operator_if(_may_manage(affected, records))
     if name == "CreateToken":
         fields = {field.name for field, _ in request.ListFields()}
-        ordinary = request.role == WORKER and not any(map(is_privileged_label, request.labels))
+        ordinary = request.role == WORKER and not _needs_admin(request.labels, records)
         return _operator_if(ordinary and fields <= {"role", "lifetime_s", "uses", "labels", "taints"})
     if name == "DeleteToken":
         token = records.token(request.id.partition(".")[0])
         trusted = token is not None and (
-            token.role != WORKER or _is_privileged(token.host, records) or any(map(is_privileged_label, token.labels))
+            token.role != WORKER or _is_privileged(token.host, records) or _needs_admin(token.labels, records)
         )
         return _operator_if(not trusted)
     if name in ("RevokeHost", "PauseHost", "ReadLog"):
@@ -103,7 +104,7 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
         and {*arguments} - _ROLLOUT <= {*OPERATOR_TYPES[kind].split()}
         and not arguments.get("gate", {}).get("command")  # it runs on the coordinator's host
         and arguments.get("component" if kind == "upgrade-component" else "") != "containerd"  # not from a bundle
-        and not any(map(is_privileged_label, arguments.get("change", {}).get("labels", ())))
+        and not _needs_admin(arguments.get("change", {}).get("labels", {}), records, arguments.get("host", ""))
         and (kind == "vip-move" or not _is_privileged(arguments.get("host", ""), records))
         and not (kind == "reboot" and (arguments.get("all") or _any_privileged(arguments.get("hosts", ()), records)))
         and not ("upgrade" in kind and _deletes(arguments.get("drain", {})))
@@ -152,6 +153,15 @@ def _is_privileged(name: str, records: Records) -> bool:
     return host is not None and (
         host.role != WORKER or host.address == records.settings().address or any(map(is_privileged_label, host.labels))
     )
+
+
+def _needs_admin(labels: Mapping[str, str | None], records: Records, name: str = "") -> bool:
+    """Return whether these labels, of which None is a removal, can give a host trusted pods or a secret."""
+    clusters = [record.cluster] if labels and (record := records.cluster()) else []
+    if clusters and (host := records.host(name)):  # it may be ahead of the cluster in a rollout
+        clusters.append(cluster_of(clusters[0], host))
+    reveals = (bgp.reveals_password(each.bgp, *label) for each in clusters for label in labels.items())
+    return any(map(is_privileged_label, labels)) or any(reveals)
 
 
 def is_privileged_label(key: str) -> bool:

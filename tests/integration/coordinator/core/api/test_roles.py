@@ -14,6 +14,7 @@ from kfctl.api.client import Client, connect
 from kfctl.cli.source_options import Sources
 from kubefort.errors import Refused
 from kubefort.model import document
+from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.cluster import S3, ComponentSettings, EtcdSnapshots, HostEntry, HostFile, Proxy, Registry
 from kubefort.model.operation import GateSettings, NodeArguments, OperationState, PhaseState, UpgradeArguments
 from kubefort.model.overview import Overview
@@ -208,6 +209,30 @@ async def test_worker_token_does_not_inherit_the_labels_of_a_trusted_node(runnin
     assert world.coordinator.records.host("vault") is None
     assert (await world.host("db").enrol(token)).certificate
     assert (await host.enrol(await world.token("worker", host="vault"))).certificate
+
+
+async def test_operators_token_gets_no_bgp_password_by_a_hosts_name(running: Running) -> None:
+    world = running.world
+    await running.bootstrap(HOSTS[:1])
+    password, cluster = (
+        world.coordinator.pki.store_file(b"password"),
+        world.coordinator.records.require_cluster().cluster,
+    )
+    peers = (
+        BgpPeer("192.0.2.253", 65001, hosts=("listed",), password_file=password),
+        BgpPeer("192.0.2.254", 65001, host_selector={"rack": "1"}, password_file=password),
+    )
+    world.coordinator.publisher.update_cluster(
+        cluster=msgspec.structs.replace(cluster, bgp=Bgp(65010, peers)),
+        node_metadata={"removed": LabelsAndTaints({"rack": "1"})},
+    )
+    async with world.control(add_operator(world, "otto", "operator")) as stub:
+        assert await status_of(stub.CreateToken(wire.CreateTokenRequest(role="worker", labels={"rack": "1"}))) is DENIED
+        token = (await stub.CreateToken(wire.CreateTokenRequest(role="worker"))).token
+    for host in map(world.host, ("listed", "removed")):
+        assert await status_of(host.enrol(token)) is DENIED
+        assert (await host.enrol(await world.token("worker"))).certificate
+    assert (await world.host("other").enrol(token)).certificate
 
 
 async def test_last_admin_of_three_coordinators_stays_even_with_force(running: Running) -> None:

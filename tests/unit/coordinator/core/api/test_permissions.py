@@ -8,12 +8,22 @@ from typing import Any
 
 import msgspec
 import pytest
+from kubefort.model.bgp import Bgp, BgpPeer
+from kubefort.model.cluster import Cluster
 from kubefort.model.operation import OperationState
 from kubefort.model.status import Facts
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.permissions import OPERATOR_TYPES, role_for_operation, role_for_request
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord, Records, Settings, TokenRecord
+from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.state.records import (
+    ClusterRecord,
+    HostRecord,
+    OperationRecord,
+    Records,
+    Settings,
+    TokenRecord,
+)
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
@@ -71,6 +81,32 @@ def records(coordinator: Coordinator) -> Records:
 )
 def test_role_for_operation(records: Records, kind: str, arguments: dict[str, Any], role: str) -> None:
     assert role_for_operation(kind, arguments, records) == role
+
+
+@pytest.mark.parametrize(
+    ("labels", "role"),
+    [
+        ({"rack": "1"}, "admin"),  # half of a selector
+        ({"rack": "2"}, "operator"),
+        ({"rack": None}, "operator"),
+        ({"open": "yes"}, "operator"),
+        ({"open": "no"}, "admin"),  # the next entry for that router has a password
+        ({"open": None}, "admin"),
+        ({"disk": "ssd"}, "operator"),
+    ],
+)
+def test_a_label_that_leads_to_a_bgp_password_needs_an_admin(records: Records, labels: Any, role: str) -> None:
+    peers = (
+        BgpPeer("192.0.2.251", 1, host_selector={"rack": "1", "bgp": "on"}, password_file="a"),
+        BgpPeer("192.0.2.252", 1, host_selector={"rack": "2"}),
+        BgpPeer("192.0.2.253", 1, host_selector={"open": "yes"}),
+        BgpPeer("192.0.2.253", 1, hosts=("w",), password_file="b"),
+    )
+    records.put_cluster(ClusterRecord(Cluster("v1.36.2", bgp=Bgp(2, peers)), "cp"))
+    arguments = journal.stored(
+        msgspec.convert({"host": "w", "change": {"labels": labels}}, OPERATION_TYPES["label"].arguments)
+    )
+    assert role_for_operation("label", arguments, records) == role
 
 
 def test_table_names_only_existing_kinds_and_arguments() -> None:
