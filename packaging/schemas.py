@@ -49,6 +49,7 @@ from kubefort_coordinator.features.addons.records import AddonRecord
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
 from kubefort_coordinator.features.backups.records import SnapshotRecord
 from kubefort_coordinator.features.power.bmc.call import Request as BmcRequest
+from kubefort_coordinator.features.power.outage import BootRecord
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.etcd_store import Change, Head
 
@@ -98,6 +99,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/phase": PhaseState,
     "store/addon": AddonRecord,
     "store/snapshot": SnapshotRecord,
+    "store/boot": BootRecord,
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,

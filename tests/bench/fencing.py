@@ -124,6 +124,10 @@ class Bench:
                 until(f"{host.name} has started again", lambda: power.boot_id(host) not in ("", boot), 60, 1)
                 host.wait_boot()
                 self.lab.heal()
+            if fault == "power cut":  # nothing shows that no person switched it off
+                held = {host.name: "HeldOff"}
+                self.operator.retry("it is held off", lambda: power.refusals(self.operator.first) == held, 120)
+                self.operator.kfctl("node", "power", "on", host.name)
             power.wait_until_whole(self.operator)
             self._tainted = power.tainted(self.operator)
         asked = power.requests(self.operator, begin)

@@ -19,7 +19,7 @@ def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, Fix
             fence = fence_fix(name, power, "to move its pods and volumes while it stays off")
             return "the host is powered off", why, (*_switch_on(name, power), fence)
         case Reason.HOST_HELD_OFF:
-            what = "the host failed again after it was powered on unattended, and is held off"
+            what = "the host is held off: it failed again after it was powered on, or someone may have switched it off"
             return what, why, _switch_on(name, power, " after you have repaired it")
         case Reason.HOST_REBOOTING:
             cycle = fixes.kfctl("node", "power", "cycle", name, when="only if the reboot hangs", destructive=True)

@@ -37,7 +37,7 @@ _ABSENT: dict[Absence, Concern] = {
     "Off": Concern(Reason.HOST_OFF),
     "Rebooting": Concern(Reason.HOST_REBOOTING),
 }
-_INTENDED = ("SwitchedOff", "HeldOff", "Rebooting")
+_INTENDED = ("SwitchedOff", "HeldOff", "Rebooting", "Revoked")
 """Refusals to fence that only repeat why the host is away."""
 
 

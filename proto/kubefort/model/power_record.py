@@ -65,9 +65,10 @@ class PowerRecord(Document, frozen=True):
         announced: What the host said that it was about to do, at `announced_at`.
         powered_on_at: When the host was last powered on unattended. `kfctl node power on` clears it.
         running_boots: The boot IDs of a few other hosts at that time. If all have ended, the cluster has been down.
-        held_off: The host failed again after that, and stays off until an operator powers it on.
+        held_off: The host failed again after that, or is off for an unknown reason. Only an operator powers it on.
         switched_by: The ID of the operation that last saw the host off. A resumed cycle does not switch it off again.
         on_at: When Kubefort last powered the host on, for anyone. The host may still be booting.
+        before_restore: The host has not connected since a restore. Nothing unattended switches it.
     """
 
     off_by: str = ""
@@ -80,3 +81,4 @@ class PowerRecord(Document, frozen=True):
     held_off: bool = False
     switched_by: str = ""
     on_at: float = 0.0
+    before_restore: bool = False

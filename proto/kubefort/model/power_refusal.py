@@ -8,6 +8,8 @@ from kubefort.model.document import Document
 
 RefusalReason = Literal[
     "Unconfirmed",
+    "BeforeRestore",
+    "Revoked",
     "OwnHost",
     "SwitchedOff",
     "Paused",

@@ -157,6 +157,16 @@ def test_hosts_that_shut_down_or_reboot_themselves_are_left_alone(operator: Oper
     power.wait_until_whole(operator)
 
 
+def test_members_that_a_person_switches_off_stay_off(operator: Operator, lab: Lab) -> None:
+    shell, begin = leader(operator), time.time()
+    others = [each for each in operator.control_planes if each != shell]
+    lab.cut_power(*others)
+    until("the coordinator has read their BMCs", lambda: shell.exists("/var/lib/kubefort/coordinator/no-outage"), 180)
+    assert requests(operator, begin) == {}
+    lab.restore_power(*others)
+    power.wait_until_whole(operator)
+
+
 def lose_power(operator: Operator, stay_off: list[Host]) -> None:
     operator.lab.cut_power()
     begin = time.time()

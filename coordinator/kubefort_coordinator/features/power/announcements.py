@@ -32,9 +32,9 @@ async def record_own(coordinator: Coordinator, address: str) -> None:
 def clear(coordinator: Coordinator, name: str) -> None:
     """Forget the announcement of a host whose agent connects. The agent that announced it exited afterwards.
 
-    The boot ID does not decide this, because a soft reboot keeps it.
+    The boot ID does not decide this, because a soft reboot keeps it. The host has also caught up with any restore.
     """
     power = coordinator.records.require_host(name).power
-    if power.announced:
-        power = replace(power, announced="", announced_at=0.0)
+    if power.announced or power.before_restore:
+        power = replace(power, announced="", announced_at=0.0, before_restore=False)
         coordinator.publisher.update_host(name, power=power)

@@ -38,6 +38,7 @@ class Evidence:
         life, witnesses: What the probes from other hosts found, and who found what.
         started_s: The time since the host may have begun a boot that it has not finished.
         spent: Whether the host has had its one unattended power-on.
+        may_start: Whether it is known why the host is off: it lost power, or Kubefort switched it off.
         pods_remain: Whether the host has been fenced, and its old pods are not gone yet.
         reboot_timeout_s: The time that the host has for a reboot that it began, or None if it began none.
     """
@@ -58,12 +59,18 @@ class Evidence:
     power: PowerReading | None = None
     started_s: float = inf
     spent: bool = False
+    may_start: bool = False
     pods_remain: bool = False
     reboot_timeout_s: float | None = None
 
     @property
     def is_off(self) -> bool:
         return self.power is not None and self.power.host_state == "off"
+
+    @property
+    def is_unexplained(self) -> bool:
+        """Whether the host is off, and a person may have switched it off."""
+        return self.is_off and not self.may_start and self.reboot_timeout_s is None
 
 
 def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
@@ -72,11 +79,13 @@ def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
         return _hung_reboot(evidence, evidence.reboot_timeout_s)
     refusal = _booting(evidence) or _about_cluster(evidence) or _not_gone(evidence) or _about_bmc(evidence)
     if refusal is None:
-        return "fence-and-hold" if evidence.spent else "fence"
+        return "fence-and-hold" if evidence.spent or evidence.is_unexplained else "fence"
     wait_s = SETTLE_S if refusal.reason in ("TooManyMissing", "QuorumAtRisk") else FENCE_WAIT_S
     stays_off = evidence.is_off and evidence.missing_s >= wait_s
     if switch_off or not stays_off or refusal.reason in ("Booting", "SignsOfLife"):
         return refusal
+    if evidence.is_unexplained and not evidence.spent:  # a coordinator that has just started may still find a reason
+        return "hold" if evidence.leading_s >= FENCE_WAIT_S else refusal
     return "hold" if evidence.spent else refusal if evidence.pods_remain else "power-on"
 
 

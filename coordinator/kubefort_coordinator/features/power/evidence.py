@@ -25,7 +25,7 @@ from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
 LAPSE_S = 86400.0
 """A host that fails later than this after an unattended power-on gets another one."""
-_TAKES_HOST_AWAY = ("bootstrap", "adopt", "join", "reset", "set-address", "relocate")
+_TAKES_HOST_AWAY = ("bootstrap", "adopt", "join", "reset", "set-address", "relocate", "etcd-restore")
 
 
 @dataclass(frozen=True)
@@ -86,6 +86,11 @@ def latest(coordinator: Coordinator, name: str, *kinds: str) -> OperationRecord 
 def switched_off(host: HostRecord, since: float) -> Refusal | None:
     """Return why the host's record says to leave it as it is, or None. A pause counts if it ends after `since`."""
     power_on = f"run `kfctl node power on {host.name}`"
+    if not host.key_hashes:
+        return Refusal("Revoked", "its client certificate was revoked", f"run `kfctl node readmit {host.name}`")
+    if host.power.before_restore:
+        hint = f"if the restore has finished and the host may return, {power_on}"
+        return Refusal("BeforeRestore", "it has not connected since a restore", hint)
     if host.power.off_by:
         return Refusal("SwitchedOff", f"{host.power.off_by} switched it off", power_on)
     if host.power.announced == "shutdown":
@@ -96,9 +101,9 @@ def switched_off(host: HostRecord, since: float) -> Refusal | None:
 
 
 def held_off(name: str) -> Refusal:
-    """Return the refusal for a host that has had its one power-on."""
+    """Return the refusal for a host that has had its one power-on, or is off for an unknown reason."""
     hint = f"check its console and hardware, then run `kfctl node power on {name}`"
-    return Refusal("HeldOff", "it failed again after it was powered on, and stays off", hint)
+    return Refusal("HeldOff", "it failed again after it was powered on, or someone may have switched it off", hint)
 
 
 def excuse(coordinator: Coordinator, host: HostRecord) -> Refusal | None:
@@ -153,6 +158,8 @@ async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
     before, absence.power = absence.power, reading
     if before and before.failure and not reading.failure:
         absence.bmc_returned = True
+    if reading.failure or reading.host_state == "on":
+        absence.lost_power = bool(reading.failure)
     # Without this, a host that has had its power-on would be held off while it boots after a power loss.
     restarts = before and (before.host_state == "off" or (before.failure and host.power.powered_on_at))
     if restarts and reading.host_state == "on":
@@ -209,6 +216,7 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
     all_were_down = bool(record.running_boots and hosts.boots) and {*record.running_boots}.isdisjoint(hosts.boots)
     was_powered_on = wall - LAPSE_S < record.powered_on_at <= on_at
     lost_power = absence.bmc_returned and vanished > on_at  # a fault can also reset the BMC at every power-on
+    in_outage = coordinator.memory(PowerMemory).outage and not coordinator.sessions.session(host.name).last_seen
     timeout_s = None
     if on_at <= vanished:  # otherwise a power cycle has ended the reboot
         timeout_s = boot_timeout_s if record.announced == "reboot" else None
@@ -229,6 +237,7 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         power=checks.power,
         started_s=min(now - absence.powered_at, *starts, inf),
         spent=record.held_off or (was_powered_on and not all_were_down and not lost_power),
+        may_start=bool(record.off_at or (in_outage if absence.lost_power is None else absence.lost_power)),
         pods_remain=record.fence is not None and not record.fence.pods_gone,
         reboot_timeout_s=timeout_s,
     )

@@ -21,6 +21,7 @@ from kubefort_coordinator.features.power import (
     fence,
     guards,
     operation,
+    outage,
     returned_hosts,
     settings,
     switch,
@@ -52,10 +53,12 @@ class Power(Feature):
                 announcements.clear(coordinator, host)
             case hooks.HostReported(host, first=True):  # so that a host cannot cause a write with each report
                 switch.record_uuid(coordinator, host)
+                outage.record_boot(coordinator, host)
             case hooks.HostStops(host, kind):
                 announcements.record(coordinator, host, kind)
             case hooks.HostRemoved(host):
                 coordinator.memory(PowerMemory).readings.pop(host, None)
+                outage.BOOT_TABLE.delete(coordinator.records, host)
 
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
         return {host.name: {"power": power} for host in hosts if (power := view.of_host(coordinator, host)) is not None}

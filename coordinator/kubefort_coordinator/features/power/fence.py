@@ -76,7 +76,7 @@ class TaintNode(AfterOff):
         if self.by_operator and not out_of_service.is_silent(node):
             return Wait(f"Kubernetes to lose contact with the kubelet on {self.host}", 2.0)
         by, now = self.operation(coordinator).state.requested_by, coordinator.clock()
-        changes = {"held_off": self.holds_off} if self.unattended else {"off_by": by}
+        changes = {"off_by": by} if not self.unattended else {"held_off": True} if self.holds_off else {}
         operation.save(
             coordinator, self.host, fence=Fence(by, now, out_of_service.boot_id(node)), off_at=now, **changes
         )

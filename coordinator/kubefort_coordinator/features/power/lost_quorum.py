@@ -2,6 +2,9 @@
 
 A replica that is only cut off must not undo what a leader does, such as a fence. So this acts only if the BMCs
 confirm that too few members have power for any leader to exist. Nothing is journalled, and nothing is switched off.
+
+An operator switches hung members off before a restore. So a host is powered on only after a loss of power: its BMC was
+unreachable, or this host has booted since the last leader, and the BMC has not shown the host on since.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import Protocol
 from kubefort.errors import KubefortError
 from kubefort.model.coordinators import Coordinators
 from kubefort.model.power import PowerReading
-from kubefort.system import log
+from kubefort.system import files, log
 
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
@@ -27,12 +30,15 @@ from kubefort_coordinator.core.state.records import HostRecord, Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import copy_database
 from kubefort_coordinator.features.backups import backup_file
-from kubefort_coordinator.features.power import guards, switch
+from kubefort_coordinator.features.power import guards, outage, switch
 from kubefort_coordinator.features.power.bmc.call import PowerError
-from kubefort_coordinator.features.power.evidence import LAPSE_S, switched_off
+from kubefort_coordinator.features.power.evidence import switched_off
 
 LOG = log.get("election")
 INTERVAL_S = 20.0
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+NO_OUTAGE = "no-outage"
+"""A file that exists while etcd lacks its quorum for another reason than an outage, so that a reboot proves none."""
 
 
 class Follower(Protocol):
@@ -54,12 +60,17 @@ class LostQuorum:
 
     directory: Path
     _due: float | None = None
-    _powered: dict[str, float] = field(default_factory=dict)  # host → when; forgotten if its BMC loses power too
+    _has_worked: bool = False
+    _lost_power: dict[str, bool] = field(default_factory=dict)  # host → whether that would explain why it is off
+    _kept_off: set[str] = field(default_factory=set)  # the hosts that were seen off without such a reason
     _next_login: dict[str, float] = field(default_factory=dict)
 
     def reset(self) -> None:
         """Note that etcd works."""
-        self._due = None
+        if self._due is not None or not self._has_worked:
+            with contextlib.suppress(OSError):
+                (self.directory / NO_OUTAGE).unlink()
+        self._due, self._has_worked, self._lost_power, self._kept_off = None, True, {}, set()
 
     async def power_on_if_due(self, replica: Follower) -> None:
         """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
@@ -82,24 +93,40 @@ class LostQuorum:
         records = Records(replica.store)
         members, pki = _members(records), Pki(self.directory)
         others = [each for each in members if each.address != replica.config.address]
+        if members and not self._lost_power:
+            own = next((each.name for each in members if each not in others), "")
+            self._lost_power = dict.fromkeys((each.name for each in others), self._is_outage(records, own))
         others = [each for each in others if self._next_login.get(each.name, 0.0) <= time.monotonic()]
         off = set()
         readings = await asyncio.gather(*(switch.ask_without_leader(records, pki, each, "read") for each in others))
         for host, reading in zip(others, readings, strict=True):
             if reading.failure == "unreachable":
-                self._powered.pop(host.name, None)
+                self._lost_power[host.name] = host.name not in self._kept_off
             elif reading.failure == "login":
                 self._next_login[host.name] = time.monotonic() + switch.LOGIN_RETRY_S
             elif reading.host_state == "off":
                 off.add(host.name)
+                self._kept_off |= set() if self._lost_power.get(host.name) else {host.name}
+            elif reading.host_state == "on":
+                self._lost_power[host.name] = False
+                self._kept_off.discard(host.name)
+        if members and not any(map(self._may_start, members)) and not (self.directory / NO_OUTAGE).exists():
+            with contextlib.suppress(OSError, KubefortError):
+                await asyncio.to_thread(files.write, self.directory / NO_OUTAGE, "", 0o600)
         return off if len(members) - len(off) < quorum(len(members)) else set()
 
+    def _is_outage(self, records: Records, own: str) -> bool:
+        """Return whether etcd worked until this coordinator's host went down."""
+        if self._has_worked or (self.directory / NO_OUTAGE).exists() or not BOOT_ID.exists():
+            return False
+        return outage.has_booted(records, own, BOOT_ID.read_text().strip())
+
     def _may_start(self, host: HostRecord) -> bool:
-        record, powered = host.power, self._powered.get(host.name)
+        record = host.power
         if switched_off(host, time.time()) or record.held_off or host.leaving or host.reboot.step == "updating":
             return False
         has_pods = record.fence is not None and not record.fence.pods_gone
-        return not has_pods and (powered is None or time.monotonic() - powered > LAPSE_S)
+        return not has_pods and self._lost_power.get(host.name, False)
 
     async def _power_on(self, records: Records, host: HostRecord) -> None:
         try:
@@ -110,7 +137,7 @@ class LostQuorum:
         except KubefortError as error:
             LOG.warning("cannot power on a control-plane host", host=host.name, error=error.message)
         else:
-            self._powered[host.name] = time.monotonic()
+            self._lost_power[host.name] = False
             LOG.warning("powered on a control-plane host, because etcd has no quorum without it", host=host.name)
 
 

@@ -22,6 +22,8 @@ class Absence:
         alive_at: When the host last answered a probe.
         power: The last reading of the BMC. `powered_at` is when one showed that the host had come on.
         bmc_returned: The BMC answers again after it was unreachable, as it does after a power loss.
+        lost_power: True if the BMC was unreachable since it last showed the host on, False if not, or None if it
+            has been neither unreachable nor on.
         reported: The reasons of the refusals that have been recorded as events.
         attempts, attempted_at: How many operations have been started in a row without success, and when the last was.
         succeeded: The ID of the last operation that reset that count.
@@ -37,6 +39,7 @@ class Absence:
     power: PowerReading | None = None
     powered_at: float = -inf
     bmc_returned: bool = False
+    lost_power: bool | None = None
     reported: set[str] = field(default_factory=set)
     attempts: int = 0
     attempted_at: float = -inf
@@ -50,6 +53,7 @@ class PowerMemory:
     Attributes:
         readings: The newest reading, with the BMC that it is from.
         fence_refusals: Why a missing host is not fenced.
+        outage: This coordinator's own host has booted while no coordinator was leading.
         locks: One for each BMC, by its address and port.
         reads: Each read is a process of about 40 MB.
     """
@@ -57,5 +61,6 @@ class PowerMemory:
     readings: dict[str, tuple[Bmc, PowerReading]] = field(default_factory=dict)
     absences: dict[str, Absence] = field(default_factory=dict)
     fence_refusals: dict[str, Refusal] = field(default_factory=dict)
+    outage: bool = False
     locks: defaultdict[tuple[str, int], asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(16))

@@ -66,7 +66,8 @@ class PowerOff(PowerPhase):
         guards.require_other_host(coordinator, host)
         if self.unattended:  # this includes the BMC's identity, and the quorum of the other members
             found = await evidence.require_gone(coordinator, self.host, cycle=state.kind == guards.POWER)
-            save(coordinator, self.host, off_at=coordinator.clock())
+            held = {"held_off": True} if found.is_unexplained else {}  # otherwise `off_at` would explain it
+            save(coordinator, self.host, off_at=coordinator.clock(), **held)
             if not found.is_off:
                 await switch.switch(coordinator, host, on=False)
             return DONE

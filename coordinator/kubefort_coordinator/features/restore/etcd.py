@@ -469,6 +469,14 @@ def new_token(coordinator: Coordinator) -> None:
     coordinator.publisher.update_cluster(etcd_token=token)
 
 
+def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
+    """Keep the members that are left out from being powered on unattended: they may hold the old quorum."""
+    new_token(coordinator)
+    for host in coordinator.records.control_plane_hosts():
+        if not coordinator.sessions.session(host.name).connections:
+            coordinator.publisher.update_host(host.name, power=msgspec.structs.replace(host.power, before_restore=True))
+
+
 def ended(coordinator: Coordinator) -> None:
     """Have the host delete its decrypted snapshot, and let a resumed restore check the quorum again."""
     for host in coordinator.records.control_plane_hosts():
@@ -494,7 +502,7 @@ OPERATION_TYPE = OperationType(
     precheck=check_liveness,
     resolve=resolve,
     check=check,
-    begin=lambda _, coordinator: new_token(coordinator),
+    begin=begin,
     rechecks=(TryRestore.name, RequireLostQuorum.name, LeaveEtcd.name),
     ended=ended,
     warnings=warnings,

@@ -20,7 +20,7 @@ from kubefort.model.status import Facts
 from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
-from kubefort_coordinator.features.power import lost_quorum
+from kubefort_coordinator.features.power import lost_quorum, outage
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.replication.replica import Replica, move
@@ -32,16 +32,21 @@ from tests.support.waiting import until
 
 
 @contextlib.contextmanager
-def replica_of_cp1(directory: Path, enabled: bool = True, **cp3: Any) -> Iterator[list[Emulator]]:
+def replica_of_cp1(
+    directory: Path, enabled: bool = True, has_booted: bool = True, **cp3: Any
+) -> Iterator[list[Emulator]]:
     """Write the state and the configuration of a follower. Yield the BMCs of cp2 and cp3."""
     with contextlib.ExitStack() as stack:
         bmcs = []
         with contextlib.closing(Coordinator(directory, features=FEATURES)) as coordinator:
             coordinator.pki.ensure_fleet_ca()
             coordinator.records.put_cluster(ClusterRecord(Cluster("v1.36.2", fencing=Fencing(enabled)), "cp1"))
+            boot_id = "earlier" if has_booted else lost_quorum.BOOT_ID.read_text().strip()
+            outage.BOOT_TABLE.put(coordinator.records, outage.BootRecord("cp1", boot_id))
             for number in (1, 2, 3):
                 name, address, uuid = f"cp{number}", f"127.0.39.{number}", str(uuid4())
-                settings: dict[str, Any] = {"etcd": EtcdMembership((), "new"), **(cp3 if number == 3 else {})}
+                settings: dict[str, Any] = {"etcd": EtcdMembership((), "new"), "key_hashes": ("key",)}
+                settings |= cp3 if number == 3 else {}
                 if number > 1:
                     bmcs.append(bmc := stack.enter_context(running_bmc(directory / name, "ipmi", uuid)))
                     password = coordinator.pki.store_file(bmc.password.encode())
@@ -91,6 +96,19 @@ async def test_two_members_that_are_off_are_powered_on_once(tmp_path: Path, monk
         assert [each.requests() for each in bmcs] == [["on"], ["on"]]
 
 
+async def test_members_that_a_person_switched_off_stay_off_even_if_this_host_reboots(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with replica_of_cp1(tmp_path, has_booted=False) as bmcs:
+        for each in bmcs:
+            each.set_power(False)
+        await try_twice(tmp_path, monkeypatch)
+        files.write(tmp_path / "boot", "later")
+        monkeypatch.setattr(lost_quorum, "BOOT_ID", tmp_path / "boot")
+        await try_twice(tmp_path, monkeypatch)
+        assert [each.requests() for each in bmcs] == [[], []]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "cp3_is_on", "expected"),
@@ -100,6 +118,7 @@ async def test_two_members_that_are_off_are_powered_on_once(tmp_path: Path, monk
         ({"power": PowerRecord(off_by="operator/a")}, False, ["on"]),
         ({"power": PowerRecord(fence=Fence())}, False, ["on"]),
         ({"power": PowerRecord(held_off=True)}, False, ["on"]),
+        ({"key_hashes": ()}, False, ["on"]),
     ],
 )
 async def test_members_that_are_left_alone(

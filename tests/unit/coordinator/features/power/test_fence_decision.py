@@ -23,6 +23,7 @@ FROZEN = Evidence(
     lease_still_s=40.0,
     life="gone",
     power=ON,
+    may_start=True,
 )
 TWO = {"missing": ("w1", "w2"), "connected": 3}
 HUNG = {"reboot_timeout_s": 600.0, "missing_s": 600.0}
@@ -67,6 +68,11 @@ CASES: list[tuple[dict[str, Any], str]] = [
     ({**TWO, "power": PowerReading("off", "unknown")}, "TooManyMissing"),
     ({**TWO, "power": OFF, "pods_remain": True}, "TooManyMissing"),
     ({**TWO, "power": OFF, "spent": True}, "hold"),
+    # A person may have switched it off.
+    ({"may_start": False}, "fence"),
+    ({"may_start": False, "power": OFF}, "fence-and-hold"),
+    ({**TWO, "may_start": False, "power": OFF}, "hold"),
+    ({**TWO, "may_start": False, "power": OFF, "leading_s": 89.0}, "TooManyMissing"),
     # A reboot.
     ({**HUNG, "missing_s": 599.0}, "Rebooting"),
     ({**HUNG, **TWO, "missing_s": 599.0, "power": OFF}, "Rebooting"),

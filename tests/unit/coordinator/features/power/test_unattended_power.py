@@ -25,7 +25,7 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, OperationRecord, RebootState, Settings
 from kubefort_coordinator.features.host_failure import witnesses
-from kubefort_coordinator.features.power import controller, evidence, fence, returned_hosts
+from kubefort_coordinator.features.power import controller, evidence, fence, outage, returned_hosts
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.memory import PowerMemory
 from kubefort_coordinator.features.reboot import operation as reboot
@@ -70,6 +70,7 @@ class Rack:
         for index, name in enumerate(NAMES):
             facts, bmc = Facts(name, name, f"192.0.2.{index + 1}"), Bmc(f"ipmi://{name}", "admin", "")
             host = HostRecord(name, "worker", facts.address, facts, index, stage="node", joined=True, bmc=bmc)
+            host = replace(host, key_hashes=("key",))
             plane = replace(host, role="control-plane", etcd=EtcdMembership((), "new"))
             self.coordinator.records.put_host(plane if index < 3 else host)
         self._serve("cp1")
@@ -100,6 +101,7 @@ class Rack:
         self.coordinator.sessions.connected(name)
         status = NodeStatus(1, True, facts, boot_id=f"{name}-{machine.boots}", booted=machine.booted)
         self.coordinator.sessions.status(name, status)
+        outage.record_boot(self.coordinator, name)
 
     def host(self, name: str) -> HostRecord:
         return self.coordinator.records.require_host(name)
@@ -114,6 +116,19 @@ class Rack:
             machine.on, machine.life, machine.kubelet_stopped = on, "gone", self.now
             machine.log.clear()
             self.disconnect(name)
+
+    async def lose_power(self, *names: str) -> None:
+        """Cut the power of these hosts and their BMCs for 20 s. The hosts stay off."""
+        self.fail(*names, on=False)
+        for state, seconds in (("unreachable", 20), ("works", 0)):
+            for name in names:
+                self.machines[name].bmc = state
+            await self.wait(seconds)
+
+    def restart_after_boot(self) -> None:
+        for each in self.machines.values():
+            each.boots += 1
+        self.elect("cp1")
 
     async def boot(self, name: str) -> None:
         self.now += 10
@@ -225,8 +240,8 @@ async def test_a_host_is_fenced_as_soon_as_kubernetes_marks_it_and_is_powered_on
 
 
 async def test_a_host_that_does_not_come_back_gets_time_to_boot_also_under_a_new_leader(rack: Rack) -> None:
-    rack.fail("w1", on=False)
-    await rack.wait(50)
+    await rack.lose_power("w1")
+    await rack.wait(30)
     rack.elect("cp2")
     await rack.wait(BOOT_S - 2)
     assert (rack.machines["w1"].log, rack.refusal("w1")) == (["taint", "on"], "Booting")
@@ -261,15 +276,14 @@ async def test_hosts_that_stay_off_are_powered_on_without_an_api(rack: Rack, sec
     off = [rack.machines[name] for name in ("cp2", "cp3")]
     rack.api_works = False
     rack.fail("cp2", "cp3", on=False)
+    rack.restart_after_boot()
     await rack.wait(40)
     assert [each.log for each in off] == [["on"], ["on"]]
     await rack.boot("cp2")
     await rack.boot("cp3")
     rack.fail("cp2", "cp3", on=False)
     if second_loss == "cluster":
-        for each in rack.machines.values():
-            each.boots += 1
-        rack.elect("cp1")
+        rack.restart_after_boot()
     for state in ("unreachable", "works") if second_loss == "BMCs" else ("works",):
         off[0].bmc = off[1].bmc = state
         await rack.wait(60)
@@ -277,6 +291,44 @@ async def test_hosts_that_stay_off_are_powered_on_without_an_api(rack: Rack, sec
     assert [(each.on, rack.host(name).power.held_off) for each, name in zip(off, NAMES[1:3], strict=True)] == [
         (heals, not heals)
     ] * 2
+
+
+@pytest.mark.parametrize("later", ["nothing", "a new leader", "a reboot", "a power loss of the BMCs"])
+async def test_hung_members_that_a_person_switches_off_stay_off(rack: Rack, later: str) -> None:
+    off, rack.api_works = [rack.machines[name] for name in ("cp2", "cp3")], False
+    rack.fail("cp2", "cp3")
+    await rack.wait(60)
+    off[0].on = off[1].on = False
+    if later == "a new leader":
+        rack.elect("cp1")
+    await rack.wait(100)
+    if later == "a reboot":
+        rack.restart_after_boot()
+    for state in ("unreachable", "works") if later == "a power loss of the BMCs" else ("works",):
+        off[0].bmc = off[1].bmc = state
+        await rack.wait(60)
+    assert ([each.log for each in off], rack.refusal("cp2")) == ([[], []], "HeldOff")
+
+
+@pytest.mark.parametrize("during_the_fence", [False, True])
+async def test_a_worker_that_a_person_switches_off_is_fenced_and_stays_off(rack: Rack, during_the_fence: bool) -> None:
+    w1 = rack.machines["w1"]
+    rack.fail("w1", on=during_the_fence)
+    rack.on_probe = lambda: setattr(w1, "on", False) if rack.runner.states() else None
+    await rack.wait(300)
+    assert (w1.log, rack.refusal("w1")) == (["taint"], "HeldOff")
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [({"key_hashes": ()}, "Revoked"), ({"power": PowerRecord(before_restore=True)}, "BeforeRestore")],
+)
+async def test_an_outage_does_not_power_on_every_host(rack: Rack, changes: dict[str, Any], reason: str) -> None:
+    _record(**changes)(rack)
+    rack.fail("w1", "w2", on=False)
+    rack.restart_after_boot()
+    await rack.wait(100)
+    assert ([rack.machines[name].log for name in ("w1", "w2")], rack.refusal("w1")) == ([[], ["on"]], reason)
 
 
 async def test_a_slow_host_is_not_cycled_while_it_boots_after_a_common_power_loss(rack: Rack) -> None:
@@ -329,7 +381,7 @@ async def test_a_host_that_answers_only_some_probes_is_slow_and_not_dead(rack: R
 
 async def test_a_host_that_an_operator_switched_off_does_not_count(rack: Rack) -> None:
     rack.coordinator.publisher.update_host("w2", power=PowerRecord(off_by="operator/a"))
-    rack.fail("w1", "w2", on=False)
+    await rack.lose_power("w1", "w2")
     await rack.wait(100)
     assert [rack.machines[name].log for name in ("w1", "w2")] == [["taint", "on"], []]
 
@@ -403,8 +455,8 @@ async def test_a_power_on_counts_although_the_answer_of_the_bmc_is_lost(rack: Ra
 
 async def test_a_fault_that_resets_the_bmc_at_every_power_on_causes_no_loop(rack: Rack) -> None:
     w1 = rack.machines["w1"]
-    rack.fail("w1", on=False)
-    await rack.wait(50)
+    await rack.lose_power("w1")
+    await rack.wait(30)
     w1.on = False
     for w1.bmc in ("unreachable", "works"):
         await rack.wait(60)
@@ -435,7 +487,7 @@ async def test_a_host_that_vanished_while_paused_is_left_alone_after_the_pause(r
     assert (rack.machines["w1"].log, rack.refusal("w1")) == ([], "Paused")
     _record(paused_until=0.0)(rack)
     await rack.wait(60)
-    assert rack.machines["w1"].log == ["taint", "on"]
+    assert rack.machines["w1"].log == ["taint"]
 
 
 @pytest.mark.parametrize("change", [_record(paused_until=2e9), _record(leaving=True)])
