@@ -120,6 +120,7 @@ def parser() -> argparse.ArgumentParser:
         help="Unpack this backup into the empty state directory first. Its secret is read from standard input.",
     )
     command.add_argument("--s3-endpoint", default="", metavar="URL", help="URL of the store, for a backup in S3.")
+    command.add_argument("--downloads", default="", metavar="DIR", help="Directory that keeps the backup from S3.")
 
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
 
@@ -158,10 +159,10 @@ def prepare_restore(state_dir: Path, secret: str, request: RestoreRequest) -> Re
         return asyncio.run(restore_cluster.prepare(state_dir, request, secret))
 
 
-def describe_state(state_dir: Path, source: str = "", s3_endpoint: str = "") -> StoredState:
+def describe_state(state_dir: Path, source: str = "", s3_endpoint: str = "", downloads: str = "") -> StoredState:
     """Describe the backup `source`, or else a copy of the state in `state_dir`."""
     if source:
-        return asyncio.run(restore_cluster.describe_backup(state_dir, source, s3_endpoint, _read_secret()))
+        return asyncio.run(restore_cluster.describe_backup(state_dir, source, s3_endpoint, downloads, _read_secret()))
     with (
         backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
         contextlib.closing(Coordinator(state_dir, store)) as coordinator,
@@ -267,7 +268,7 @@ def main() -> None:
         elif arguments.command == "restore":
             print(restore_backup(arguments.state_dir, arguments.file, _read_secret(), arguments.address))
         elif arguments.command == "describe":
-            found = describe_state(arguments.state_dir, arguments.backup, arguments.s3_endpoint)
+            found = describe_state(arguments.state_dir, arguments.backup, arguments.s3_endpoint, arguments.downloads)
             print(document.encode(found).decode())
         elif arguments.command == "power":
             work = local_power(arguments.state_dir, arguments.host, on=arguments.on, force=arguments.force)

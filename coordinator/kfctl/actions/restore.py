@@ -9,8 +9,9 @@ import asyncio
 import contextlib
 import functools
 import json
+import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import click
 from kubefort.errors import KubefortError, Refused, Unavailable
@@ -22,6 +23,7 @@ from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.overview import Overview
 from kubefort.model.text import printable_lines
+from kubefort.system import paths
 
 from kfctl.actions import backup, bundles, leaderless, restore_cluster, restore_facts
 from kfctl.actions.operation import follow_queue
@@ -91,7 +93,7 @@ class Restore:
             if is_replica and not self._done:
                 await leaderless.has_leader(config)
             async with connect(config, wait_s=1.0 if is_replica else None) as client:
-                await client.overview(NO_HOSTS)
+                overview = await client.overview(NO_HOSTS)
         except KubefortError as error:
             if self._done:
                 raise
@@ -102,6 +104,9 @@ class Restore:
             return await restore_facts.from_this_host(
                 error.message, self.options, self.request.lost, lambda: self._secret
             )
+        if overview.unconfirmed and overview.redacted and os.access(paths.DATABASE, os.W_OK):
+            # The key in kfctl.json is from before the restore, so it can only read.
+            await coordinator_setup.coordinator((await restore_facts.of_this_host()).address, config)
         async with connect(config) as client:
             return await restore_facts.from_coordinator(client)
 
@@ -111,6 +116,9 @@ class Restore:
         this_host.require_root("restore")
         disks.require_data("state", "coordinator")
         self._cleanup.enter_context(this_host.exclusive_lock("restore", "wait for it, or run `kfctl operation watch`"))
+        if self.options.source.startswith("s3://"):
+            downloads = self._cleanup.enter_context(restore_cluster.workspace("download"))
+            self.options = replace(self.options, downloads=str(downloads))
         self._is_claimed = True
 
     def _restore_cluster(self, facts: Facts, step: Step) -> bool:

@@ -57,6 +57,7 @@ class RestoreOptions:
     service_addresses: tuple[str, ...] = ()
     s3_endpoint: str = ""
     ignored: tuple[str, ...] = ()
+    downloads: str = ""
 
 
 def is_unfinished() -> bool:
@@ -108,12 +109,12 @@ def _require_same(plan: RestorePlan, options: RestoreOptions) -> None:
 
 
 @contextlib.contextmanager
-def workspace() -> Iterator[Path]:
+def workspace(purpose: str = "restore") -> Iterator[Path]:
     """Yield a new directory. Its name is unique, because the child of a killed kfctl may still write to an old one."""
-    for leftover in [*paths.INCOMING.glob("restore-*")]:
+    for leftover in [*paths.INCOMING.glob(f"{purpose}-*")]:
         staging.discard(leftover)
     files.make_directory(paths.INCOMING, 0o700)
-    work = Path(tempfile.mkdtemp(dir=paths.INCOMING, prefix="restore-"))
+    work = Path(tempfile.mkdtemp(dir=paths.INCOMING, prefix=f"{purpose}-"))
     try:
         yield work
     finally:
@@ -167,6 +168,7 @@ async def _request(options: RestoreOptions) -> RestoreRequest:
         service_addresses=options.service_addresses,
         ignored_checks=options.ignored,
         s3_endpoint=options.s3_endpoint,
+        downloads=options.downloads,
     )
 
 

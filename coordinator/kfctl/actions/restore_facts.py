@@ -143,7 +143,7 @@ async def _of_backup(options: RestoreOptions, secret: str) -> StoredState:
         found = await coordinator_setup.call(
             "cannot read the backup",
             *("--state-dir", str(work), "--log-level", "error", "describe"),
-            *("--backup", options.source, "--s3-endpoint", options.s3_endpoint),
+            *("--backup", options.source, "--s3-endpoint", options.s3_endpoint, "--downloads", options.downloads),
             stdin=f"{secret}\n",
             timeout=backup.TIMEOUT_S,
         )

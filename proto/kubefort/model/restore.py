@@ -36,6 +36,7 @@ class RestoreRequest(Document, frozen=True):
 
     Attributes:
         source: The absolute path of a backup, or s3://BUCKET/PREFIX in the store at `s3_endpoint`.
+        downloads: A directory that keeps the backup from S3 for the later steps of the same command, or "".
         networks: The CIDRs that the host reaches without a gateway.
         bundles: Absolute paths.
         vip, endpoint, service_addresses: New values. An empty one keeps the value in the backup.
@@ -50,6 +51,7 @@ class RestoreRequest(Document, frozen=True):
     service_addresses: tuple[str, ...] = ()
     ignored_checks: tuple[str, ...] = ()
     s3_endpoint: str = ""
+    downloads: str = ""
 
 
 class RestorePlan(Document, frozen=True):

@@ -31,7 +31,7 @@ from kubefort_coordinator.features.backups.records import require_snapshot
 from kubefort_coordinator.features.restore import etcd as etcd_restore
 
 from tests.support.coordinator.fakes import FakeEtcd
-from tests.support.coordinator.restores import KEY, back_up
+from tests.support.coordinator.restores import KEY, admit_root, back_up, lose_and_restore
 from tests.support.coordinator.running import Running, serving
 from tests.support.coordinator.world import LONG, World
 
@@ -81,6 +81,7 @@ class Shell:
 
     async def start_coordinator(self) -> Operator:
         await self.world.start()
+        admit_root(self.world)
         operator = credentials.admitted(self.world.fleet_address, self.world.operator)
         credentials.save(self.config, operator)
         return operator
@@ -172,6 +173,23 @@ async def test_only_named_hosts_are_lost_and_the_survivor_is_preferred(shell: Sh
     assert (await shell.restore("--lost=cp-1,cp-3", input="y\n"))[:2] == (0, ["restore-etcd"])
     assert (await shell.restore("--lost=cp-1,cp-3", "--yes"))[:2] == (0, [])
     assert (shell.operations(), shell.restored_from()) == ([("etcd-restore", "succeeded")], [None])
+    assert {each.name for each in shell.world.coordinator.records.hosts() if each.power.before_restore} == {
+        "cp-1",
+        "cp-3",
+    }
+
+
+async def test_root_gets_a_new_key_if_its_own_is_from_the_backup(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def admit(*_: object) -> None:
+        loop.call_soon_threadsafe(admit_root, shell.world)
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(coordinator_setup, "coordinator", admit)
+    await back_up(shell.running)
+    with monkeypatch.context() as patched:
+        patched.setattr("tests.support.coordinator.restores.admit_root", lambda _: None)
+        await lose_and_restore(shell.running)
+    assert (await shell.restore("--yes"))[:2] == (0, ["confirm"])
 
 
 async def test_a_restore_of_a_snapshot_continues_after_a_failure(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:

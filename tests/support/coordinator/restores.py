@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 
 from kubefort.model.operation import ConfirmRestoreArguments, OperationState
+from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import write as write_backup
 from kubefort_coordinator.main import restore_backup
 
 from tests.support.coordinator.running import Running
+from tests.support.coordinator.world import World
 
 KEY = encryption.new_key()
 
@@ -21,6 +23,11 @@ async def back_up(running: Running) -> None:
     await asyncio.to_thread(write_backup, directory / "state", directory / "file", encryption.public_key(KEY))
 
 
+def admit_root(world: World) -> None:
+    """Make the world's operator the root who ran the restore, as `kfctl restore` does."""
+    operators.add_local_admin(world.coordinator.records, world.operator.common_name, world.operator.key_hash)
+
+
 async def lose_and_restore(running: Running) -> None:
     """Replace the coordinator with its backup, add the bundle, and wait for the hosts that still have access."""
     world, state = running.world, running.world.directory / "state"
@@ -30,6 +37,7 @@ async def lose_and_restore(running: Running) -> None:
     await asyncio.to_thread(restore_backup, state, world.directory / "file", KEY, "127.0.0.1")
     (world.directory / "lost/bundles").rename(state / "bundles")
     await world.start()
+    admit_root(world)
     live = [host.name for host in world.hosts if host.task is not None and not host.task.done()]
     await world.until(lambda: all(world.coordinator.sessions.session(name).connections for name in live))
 

@@ -90,14 +90,22 @@ def _check_record(method: str, caller: Caller, records: Records) -> None:
 
 
 def role_of(caller: Caller, records: Records) -> OperatorRole | None:
-    """Return the caller's current role, or None if it is not an operator."""
+    """Return the caller's current role, or None if it is not an operator.
+
+    A backup brings back revoked operators. Until its restore is confirmed, all but the local root are viewers.
+    """
     operator = records.operator(caller.name) if caller.organization == identity.OPERATORS else None
-    return operator.role if operator and caller.key in operator.key_hashes else None
+    if operator is None or caller.key not in operator.key_hashes:
+        return None
+    return "viewer" if caller.key != operator.local_key and records.is_unconfirmed() else operator.role
 
 
 def require_role(caller: Caller, required: OperatorRole, what: str, records: Records) -> None:
     """Raise Refused unless the caller has at least the role `required`. `what` names the request."""
     if not includes(role := role_of(caller, records), required):
+        if records.is_unconfirmed():
+            hint = f"run `kfctl restore` as root on the coordinator's host, {records.settings().address}"
+            raise Refused(f"{what} is refused: only root may act until the restored state is confirmed", hint)
         raise Refused(
             f"{what} needs the role {required}, but {caller.name} has the role {role or 'none'}",
             f"ask an admin to do it, or to run `kfctl operator set-role {caller.name} {required}`",

@@ -40,7 +40,8 @@ def add_local_admin(records: Records, name: str, key_hash: str) -> None:
     """Accept a key for root on the coordinator's host. Keys that had a lower role under this name stop working."""
     known = records.operator(name)
     kept = known.key_hashes if known and known.role == "admin" else ()
-    records.put_operator(OperatorRecord(name, tuple(dict.fromkeys((key_hash, *kept)))[:KEYS_KEPT], "admin"))
+    keys = tuple(dict.fromkeys((key_hash, *kept)))[:KEYS_KEPT]
+    records.put_operator(OperatorRecord(name, keys, "admin", local_key=key_hash))
 
 
 def set_role(records: Records, name: str, role: OperatorRole | None, *, force: bool, dry_run: bool) -> list[str]:

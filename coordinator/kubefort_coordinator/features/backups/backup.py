@@ -136,6 +136,8 @@ def _as_restored(database: bytes, directory: Path, address: str, how: str, runni
             _supersede(coordinator, address, how, running)
             for token in records.tokens():  # it may have been used or deleted since
                 records.delete_token(token.id)
+            for operator in records.operators():  # even root's key may have been revoked since
+                records.put_operator(msgspec.structs.replace(operator, local_key=""))
             for addon in ADDON_TABLE.all(records):
                 ADDON_TABLE.put(records, msgspec.structs.replace(addon, from_backup=True))
             if (cluster := records.cluster()) is not None:
@@ -160,9 +162,10 @@ def _supersede(coordinator: Coordinator, address: str, how: str, running: str = 
                 hint = f"run `kfctl operation resume {operation.state.id}` if the operation is still needed"
                 state = msgspec.structs.replace(operation.state, status="aborted", ended=now, hint=hint)
                 records.put_operation(msgspec.structs.replace(operation, state=state))
-        for host in records.hosts():
-            if (spec := records.spec(host.name)) is not None:
-                records.put_host(msgspec.structs.replace(host, restored_generation=spec.generation))
+        for host in records.hosts():  # any of them may have been switched off since
+            generation = spec.generation if (spec := records.spec(host.name)) else host.restored_generation
+            power = msgspec.structs.replace(host.power, before_restore=True)
+            records.put_host(msgspec.structs.replace(host, restored_generation=generation, power=power))
         if (cluster := records.cluster()) is not None:
             term = max(int(now), cluster.term + 1)
             # No operation is left to shift the traffic back.

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import time
 from pathlib import Path
 
 import msgspec
 from kubefort.errors import Refused
+from kubefort.model import document
 from kubefort.model.cluster import S3
 from kubefort.system import files
 
@@ -19,23 +21,31 @@ from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.s3 import Bucket, Stored
 
+_COPY = re.compile(r"-restored-[0-9]{8}T[0-9]{6}Z$")
 
-def bucket(coordinator: Coordinator) -> Bucket:
+
+def bucket(coordinator: Coordinator, *, original: bool = False) -> Bucket:
     """Return this cluster's directory in the bucket. Raises Refused if no S3 store is configured.
 
     The directory includes the ID of the fleet, so clusters with the same name can share a bucket without
-    deleting each other's snapshots.
+    deleting each other's snapshots. A cluster that was restored on a new host has a directory of its own, because the
+    `original` may still run.
     """
-    cluster = coordinator.records.require_cluster().cluster
+    record = coordinator.records.require_cluster()
+    cluster = record.cluster
     if cluster.etcd_snapshots.s3 is None:
         raise Refused("this cluster has no S3 store", "set etcdSnapshots.s3 and run `kfctl apply -f cluster.yaml`")
     directory = f"{re.sub(r'[^A-Za-z0-9_.-]', '-', cluster.name)}-{coordinator.pki.fleet_id}"
+    if record.reverted_term and not original:
+        directory += time.strftime("-restored-%Y%m%dT%H%M%SZ", time.gmtime(record.reverted_term))
     return Bucket(cluster.etcd_snapshots.s3, directory, coordinator.directory / "s3-credentials")
 
 
-async def stored(coordinator: Coordinator) -> dict[str, Stored]:
+async def stored(coordinator: Coordinator, *, original: bool = False) -> dict[str, Stored]:
     """Return the snapshots in the store by name, oldest first."""
-    found = (each for each in await bucket(coordinator).contents() if each.name.endswith(SNAPSHOT_SUFFIX))
+    found = (
+        each for each in await bucket(coordinator, original=original).contents() if each.name.endswith(SNAPSHOT_SUFFIX)
+    )
     return {each.name.removesuffix(SNAPSHOT_SUFFIX): each for each in found}
 
 
@@ -87,8 +97,13 @@ async def _is_same(coordinator: Coordinator, record: SnapshotRecord, found: Stor
 
 
 async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
-    """Download and verify a snapshot, the latest if `name` is "". Raises Refused if it does not exist."""
+    """Download and verify a snapshot, the latest if `name` is "". Raises Refused if it does not exist.
+
+    A restored cluster can also fetch a snapshot of its original, by name.
+    """
     store, remote = bucket(coordinator), await stored(coordinator)
+    if name and name not in remote and name in (earlier := await stored(coordinator, original=True)):
+        store, remote = bucket(coordinator, original=True), earlier
     name = name or next(reversed(remote), "")
     if name not in remote:
         raise Refused(f"{store} has no snapshot {name}".strip(), f"available snapshots: {', '.join(remote) or 'none'}")
@@ -98,29 +113,56 @@ async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
         await store.get(remote[name].name, file)
         os.utime(file, (remote[name].time, remote[name].time))
         record = await snapshots.add(coordinator, file, name, encrypted_only=True)
-    _mark_uploaded(coordinator, record)
+    if store == bucket(coordinator):
+        _mark_uploaded(coordinator, record)
     return record
 
 
-async def download_backup(url: str, endpoint: str, target: Path) -> str:
-    """Download the object s3://BUCKET/KEY, or the newest one below s3://BUCKET/PREFIX, and return its URL.
+class Found(document.Document, frozen=True):
+    """A backup: its path on this host, its name for messages, and what to know before it is restored."""
 
-    Raises Refused if there is none, or if several clusters have theirs below the prefix.
+    file: str
+    name: str
+    notes: tuple[str, ...] = ()
+
+
+async def download_backup(url: str, endpoint: str, directory: Path) -> Found:
+    """Download the object s3://BUCKET/KEY, or the newest one below s3://BUCKET/PREFIX, unless `directory` has it.
+
+    Raises Refused if there is none. Only the operator can tell a test from a real restore, so it also does if several
+    clusters have backups below the prefix, or only a restored one that the URL does not name.
     """
+    receipt, target = directory / "found.json", directory / "backup"
+    if receipt.exists():
+        return document.decode(receipt.read_bytes(), Found, receipt.name)
     name, _, prefix = url.removeprefix("s3://").strip("/").partition("/")
     store = Bucket(S3(name, endpoint, os.environ.get("AWS_REGION", "")), "", None)
     listed = await store.contents(prefix)
-    below = (each for each in listed if f"/{each.name}".startswith(f"/{prefix}/" if prefix else "/"))
-    found = [each for each in listed if each.name == prefix] or [
-        each for each in below if each.name.endswith(SNAPSHOT_SUFFIX)
-    ]
-    if not found:
-        raise Refused(f"there is no backup at {url}", "pass the bucket and the prefix from etcdSnapshots.s3")
-    if len(clusters := sorted({f"s3://{name}/{each.name}".rpartition("/")[0] for each in found})) > 1:
-        raise Refused(f"{url} has the backups of several clusters", f"pass one of {format_names(clusters, 20)}")
-    require_disk_space(target.parent, found[-1].size, "downloading the backup")
-    await store.get(found[-1].name, target)
-    return f"s3://{name}/{found[-1].name}"
+    newest = {each.name.rpartition("/")[0]: each for each in listed if each.name.endswith(SNAPSHOT_SUFFIX)}
+    below = [each for each in newest if f"/{each}/".startswith(f"/{prefix}/" if prefix else "/")]
+
+    def describe(place: str) -> str:
+        whose = "a restored cluster or a test" if _COPY.search(place) else "an original cluster"
+        uploaded = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(newest[place].time))
+        return f"s3://{name}/{place} ({whose}, last upload at {uploaded})"
+
+    if (found := next((each for each in listed if each.name == prefix), None)) is None:
+        if not below:
+            raise Refused(f"there is no backup at {url}", "pass the bucket and the prefix from etcdSnapshots.s3")
+        if len(below) > 1 or (below != [prefix] and _COPY.search(below[0])):
+            whose = "several clusters" if len(below) > 1 else "only a restored cluster"
+            choices = format_names([*map(describe, sorted(below))], 20)
+            raise Refused(f"{url} has the backups of {whose}", f"pass one of {choices}")
+        found = newest[below[0]]
+    files.make_directory(directory, 0o700)
+    require_disk_space(directory, found.size, "downloading the backup")
+    await store.get(found.name, target)
+    later = (each for each in newest if _COPY.sub("", each) == prefix and newest[each].time > found.time)
+    result = Found(
+        str(target), f"s3://{name}/{found.name}", (*(f"a newer one is in {describe(each)}" for each in later),)
+    )
+    files.write(receipt, document.encode(result), 0o600)
+    return result
 
 
 def _mark_uploaded(coordinator: Coordinator, record: SnapshotRecord) -> None:

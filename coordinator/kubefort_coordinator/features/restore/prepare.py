@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,13 +53,15 @@ _PAUSED = (
 
 async def prepare(directory: Path, request: RestoreRequest, secret: str) -> RestorePlan:
     """Fill the empty `directory`, and verify the snapshot and the bundles. Raises KubefortError."""
-    file, name, contents = await _read(directory, request.source, request.s3_endpoint, secret)
+    found, contents = await _read(directory, request.source, request.s3_endpoint, request.downloads, secret)
+    file, name = Path(found.file), found.name
     require_disk_space(directory, 3 * sum(map(len, contents.values())), "unpacking the backup")
     old_coordinator = backup.restore(contents, directory, request.facts.address)
     with contextlib.closing(Coordinator(directory)) as coordinator:
         old = coordinator.records.require_bootstrapped_cluster().cluster
         snapshot = _take_snapshot(coordinator, file, contents.get(backup_file.SNAPSHOT_RECORD))
-        files.remove(directory / _DOWNLOAD)
+        shutil.rmtree(directory / _DOWNLOAD, ignore_errors=True)
+        origin = (f"the backup is {name}", _whose(coordinator, old_coordinator), *found.notes)
         if snapshot is not None:
             await _require_intact(coordinator, snapshot, name)
         planes = coordinator.records.control_plane_hosts()
@@ -71,7 +74,7 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
             for each in coordinator.hosts.members() if moved else ():
                 coordinator.publisher.update_host(each.name, left_behind=not _is_local(request, each.address))
         workers = tuple(each.name for each in coordinator.records.hosts() if each.name != host.name)
-        notes = (f"the backup is {name}", *_consequences(coordinator, old, snapshot, lost, host))
+        notes = (*origin, *_consequences(coordinator, old, snapshot, lost, host))
         addresses = {old_coordinator, *(each.address for each in planes)}
         spec = coordinator.publisher.spec(host.name)
         cas = _cas(coordinator)
@@ -93,9 +96,9 @@ async def prepare(directory: Path, request: RestoreRequest, secret: str) -> Rest
         return replace(plan, consequences=notes, spec=spec, operation=state.id, steps=steps)
 
 
-async def describe_backup(directory: Path, source: str, s3_endpoint: str, secret: str) -> StoredState:
+async def describe_backup(directory: Path, source: str, s3_endpoint: str, downloads: str, secret: str) -> StoredState:
     """Unpack a backup into the empty `directory`, and describe its state. Raises KubefortError."""
-    _, _, contents = await _read(directory, source, s3_endpoint, secret)
+    _, contents = await _read(directory, source, s3_endpoint, downloads, secret)
     former = backup.restore(contents, directory, "127.0.0.1")
     with contextlib.closing(Coordinator(directory)) as coordinator:
         return replace(describe(coordinator), address=former)
@@ -115,16 +118,28 @@ def describe(coordinator: Coordinator) -> StoredState:
     )
 
 
-async def _read(directory: Path, source: str, s3_endpoint: str, secret: str) -> tuple[Path, str, dict[str, bytes]]:
-    """Return the file of a backup, its name for messages, and the files of its state."""
-    file, name = Path(source), source
+async def _read(
+    directory: Path, source: str, s3_endpoint: str, downloads: str, secret: str
+) -> tuple[snapshots_s3.Found, dict[str, bytes]]:
+    """Return a backup, and the files of its state."""
+    found = snapshots_s3.Found(source, source)
     if source.startswith("s3://"):
-        file = directory / _DOWNLOAD
-        name = await snapshots_s3.download_backup(source, s3_endpoint, file)
+        found = await snapshots_s3.download_backup(source, s3_endpoint, Path(downloads or directory / _DOWNLOAD))
     try:
-        return file, name, backup_file.read_state(file, secret)
+        return found, backup_file.read_state(Path(found.file), secret)
     except InvalidInput as error:  # the operator does not know the path of a download
-        raise InvalidInput(error.message.replace(str(file), name), error.hint) from error
+        raise InvalidInput(error.message.replace(found.file, found.name), error.hint) from error
+
+
+def _whose(coordinator: Coordinator, address: str) -> str:
+    """Say which cluster saved the backup. A restored copy has the name and the keys of its original."""
+    record = coordinator.records.require_cluster()
+    planes = format_names([f"{each.name} ({each.address})" for each in coordinator.records.control_plane_hosts()])
+    text = f"it is from the cluster {record.cluster.name} on {planes}, with its coordinator at {address}"
+    if record.reverted_term:
+        restored = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(record.reverted_term))
+        return f"{text}; that cluster was itself restored from a backup at {restored}, and may have been a test"
+    return text
 
 
 def _cas(coordinator: Coordinator) -> str:
@@ -352,7 +367,7 @@ def _consequences(
         yield "Services lose any address outside the new pool"
     if cluster.etcd_snapshots.s3 is not None:
         store = snapshots_s3.bucket(coordinator)
-        yield f"new snapshots go to {store}, and expire the ones there; if this is only a test, block access to it"
+        yield f"new snapshots go to {store}, which a later restore must name; the earlier ones in S3 stay"
     if cluster.external_cas:
         yield "the restore waits until you have signed the new host's CSRs; see `kfctl certs csr`"
     if record.rotation is not None:

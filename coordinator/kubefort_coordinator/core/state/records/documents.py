@@ -380,12 +380,16 @@ class HostRecord(Document, frozen=True):
 
 
 class OperatorRecord(Document, frozen=True):
-    """An operator, and the hashes of the public keys that the operator may authenticate with."""
+    """An operator, and the hashes of the public keys that the operator may authenticate with.
+
+    `local_key` is the newest of them that root has issued on the coordinator's host, since the last restore.
+    """
 
     name: str
     key_hashes: tuple[str, ...]
     role: OperatorRole = "viewer"
     created_by: str = ""
+    local_key: str = ""
 
 
 class TokenRecord(Document, frozen=True):

@@ -11,7 +11,7 @@ from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import write as write_backup
 from kubefort_coordinator.main import restore_backup
 
-from tests.support.coordinator.restores import confirm
+from tests.support.coordinator.restores import admit_root, confirm
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import Host
 
@@ -90,6 +90,7 @@ async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_l
     await world.until(lambda: known.address in gateways(behind) and behind.specs[-1].term > 0)
     await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["routes"])
     assert has_route()
+    admit_root(world)
     await confirm(running)
     assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
     assert not has_route()

@@ -12,10 +12,11 @@ from kubefort.model import document
 from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.spec import NodeSpec
-from kubefort.v1 import fleet_pb2
+from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.daemon import scheduler
+from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.state.records import OperatorRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import take_over
@@ -23,7 +24,8 @@ from kubefort_coordinator.features.backups.backup import write as write_backup
 from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.main import restore_backup
 
-from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
+from tests.support.coordinator.operators import add_operator, status_of
+from tests.support.coordinator.restores import admit_root, back_up, confirm, lose_and_restore
 from tests.support.coordinator.running import Running, events
 
 
@@ -47,6 +49,7 @@ async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: R
     await asyncio.to_thread(restore_backup, state, file, key, "127.0.0.1")
     (world.directory / "lost/bundles").rename(state / "bundles")
     await world.start()
+    admit_root(world)
     planes = world.hosts[:3]
     await world.until(lambda: all(host.specs[-1].term > 0 for host in planes))
     await world.until(lambda: not any(not_converged(world.coordinator, host.name) for host in planes))
@@ -96,6 +99,28 @@ async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_conf
     loop.cancel()
     assert (any(asked), "RestoreNotConfirmed" in reasons()) == (False, False)
     assert (await running.start("confirm-restore", ConfirmRestoreArguments())).id == "", "nothing is left to change"
+
+
+async def test_only_the_local_root_acts_until_the_restore_is_confirmed(running: Running) -> None:
+    world = running.world
+    await running.bootstrap()
+    former_root = add_operator(world, "root@lost", "admin")
+    operators.add_local_admin(world.coordinator.records, "root@lost", former_root.key_hash)
+    others = add_operator(world, "mallory", "admin"), former_root
+    await back_up(running)
+    await world.host_named("w-1").stop()
+    await lose_and_restore(running)
+    token = control_pb2.CreateTokenRequest(role="control-plane")
+    confirmation = control_pb2.StartOperationRequest(kind="confirm-restore", arguments=b"{}")
+    for who in others:
+        async with world.control(who) as stub:
+            assert await status_of(stub.CreateToken(token)) is grpc.StatusCode.PERMISSION_DENIED
+            assert await status_of(stub.StartOperation(confirmation)) is grpc.StatusCode.PERMISSION_DENIED
+            assert await status_of(stub.GetOverview(control_pb2.GetOverviewRequest())) is grpc.StatusCode.OK
+    assert (await confirm(running)).error == ""
+    async with world.control(others[0]) as stub:
+        assert await status_of(stub.CreateToken(token)) is grpc.StatusCode.OK
+    assert [each.name for each in world.coordinator.records.hosts() if each.power.before_restore] == ["w-1"]
 
 
 async def test_offline_host_receives_changes_made_after_restore(running: Running) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,14 @@ from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import RebootState
 from kubefort_coordinator.core.util import disk_space, encryption
-from kubefort_coordinator.features.backups import backup, backup_coverage, backup_file, schedule, snapshots
+from kubefort_coordinator.features.backups import (
+    backup,
+    backup_coverage,
+    backup_file,
+    schedule,
+    snapshots,
+    snapshots_s3,
+)
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.backups.s3 import Bucket
 from kubefort_coordinator.features.registry import FEATURES
@@ -31,6 +39,7 @@ from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.kinds import OPERATION_TYPES
+from tests.support.coordinator.restores import admit_root
 from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.servers import s3
 
@@ -74,6 +83,7 @@ async def restore(cluster: Running, plan: RestorePlan) -> None:
     (world.directory / "state").rename(world.directory / "lost")
     (world.directory / "prepared").rename(world.directory / "state")
     await world.start()
+    admit_root(world)
     world.hosts[:] = [world.host_named("w-1")]
     new = world.host(facts.hostname, address=facts.address, machine_id=facts.machine_id)
     assert (await new.enrol(await world.token(host=new.name), bare=True)).operation_id == "", "no join may start"
@@ -283,7 +293,6 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         assert (last.changed, last.missing_keys) == ((), ())
 
         plan = await prepare(cluster, **where)
-        assert any("s3://backups/prod/" in each for each in plan.consequences[1:]), "a test must not expire backups"
         url = plan.consequences[0].rpartition(" ")[2]
         assert (url.endswith(newest), plan.workers) == (True, ("w-1", "w-2"))
         assert (await prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w-1",)
@@ -293,6 +302,51 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         await other.put(snapshots.directory(coordinator) / newest)
         with pytest.raises(Refused, match="several clusters"):
             await prepare(cluster, **where)
+
+
+async def test_a_restored_copy_has_its_own_place_in_s3(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    async def save() -> str:
+        assert (await cluster.end((await cluster.start("etcd-snapshot", SnapshotArguments())).id)).error == ""
+        return SNAPSHOT_TABLE.all(cluster.world.coordinator.records)[-1].name
+
+    async def find(url: object, directory: str) -> snapshots_s3.Found:
+        return await snapshots_s3.download_backup(str(url), store.endpoint, tmp_path / directory)
+
+    (cluster.world.coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "kubefort")
+    with s3.serving() as store:
+        change(cluster, etcd_snapshots=EtcdSnapshots(retention=2, s3=store, recipients=(PUBLIC,)))
+        older, _ = await save(), await save()
+        original = Bucket(store, snapshots_s3.bucket(cluster.world.coordinator).directory, None)
+        before = await original.contents()
+        await find("s3://backups/prod", "once")
+        with monkeypatch.context() as patched:
+            patched.delattr(Bucket, "get")
+            plan = await prepare(cluster, source="s3://backups/prod", downloads=str(tmp_path / "once"))
+        assert "cp-1 (192.0.2.1)" in plan.consequences[1]
+
+        await restore(cluster, plan)
+        coordinator = cluster.world.coordinator
+        monkeypatch.setattr(coordinator, "clock", lambda: time.time() + 60)
+        own = [await save() for _ in range(3)]
+        assert (await snapshots_s3.fetch(coordinator, older)).uploaded is False
+        assert not await snapshots_s3.delete(coordinator, older)
+        assert (await original.contents(), {*await snapshots_s3.stored(coordinator)}) == (before, {*own[1:]})
+
+        copy = snapshots_s3.bucket(coordinator)
+        with pytest.raises(Refused) as refusal:
+            await find("s3://backups/prod", "both")
+        assert all(f"{str(each).rstrip('/')} " in refusal.value.hint for each in (original, copy))
+        assert (await find(original, "original")).name.startswith(str(original))
+        for each in before:
+            await original.remove(each.name)
+        with pytest.raises(Refused):
+            await find("s3://backups/prod", "only the copy")
+        plan = await prepare(cluster, "new2", "192.0.2.10", source=str(copy), s3_endpoint=store.endpoint)
+        assert (str(copy) in plan.consequences[0], "new1 (192.0.2.9)" in plan.consequences[1]) == (True, True)
 
 
 def test_a_recipient_with_a_typo_is_invalid() -> None:
