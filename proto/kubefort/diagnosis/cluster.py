@@ -73,7 +73,8 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
     if overview.unconfirmed:
         what = "the restored coordinator state has not been confirmed"
         why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
-        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, (fixes.kfctl("restore"),))
+        own = next((each.name for each in overview.hosts if each.address == overview.address), overview.address)
+        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, (fixes.kfctl("restore", host=own),))
 
 
 def _etcd_data(overview: Overview) -> Iterator[Problem]:
