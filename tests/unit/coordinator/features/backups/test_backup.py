@@ -11,6 +11,7 @@ import pytest
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import OperationState
+from kubefort.model.power_record import PowerRecord
 from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
 from kubefort.model.status import Facts
 from kubefort.system import files
@@ -61,7 +62,8 @@ def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordin
     assert restored.pki.secret("pki/ca.key") == original.pki.secret("pki/ca.key")
     assert restored.fleet_address == "192.0.2.2:7444"
     assert restored.records.hosts() == [
-        msgspec.structs.replace(each, restored_generation=1) for each in original.records.hosts()
+        msgspec.structs.replace(each, restored_generation=1, power=PowerRecord(before_restore=True))
+        for each in original.records.hosts()
     ]
     keys = [path for path in restored.directory.rglob("*") if path.is_file()]
     assert all(path.stat().st_mode & 0o77 == 0 for path in (restored.directory, *keys))
