@@ -149,7 +149,7 @@ class Client:
     async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
         request.query = document.encode(query)
         answer = await self._call(self._stub.GetOverview(request, timeout=REQUEST_TIMEOUT_S, metadata=self._metadata))
-        return document.decode(answer.overview, Overview, "the coordinator's overview"), [*answer.remaining]
+        return document.decode_response(answer.overview, Overview, "the coordinator's overview"), [*answer.remaining]
 
     async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, thorough: bool = False) -> Overview:
         """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None.
@@ -160,11 +160,11 @@ class Client:
 
     async def etcd_status(self) -> EtcdStatus:
         answer = await self._call(self._stub.GetEtcdStatus(wire.GetEtcdStatusRequest(), timeout=REQUEST_TIMEOUT_S))
-        return document.decode(answer.status, EtcdStatus, "the status of etcd")
+        return document.decode_response(answer.status, EtcdStatus, "the status of etcd")
 
     async def power(self, host: str) -> PowerReading:
         answer = await self._call(self._stub.GetPower(wire.GetPowerRequest(name=host), timeout=START_S))
-        return document.decode(answer.reading, PowerReading, "the power state")
+        return document.decode_response(answer.reading, PowerReading, "the power state")
 
     async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
@@ -175,7 +175,7 @@ class Client:
         """Ask the coordinator to plan a request that needs several operations and, unless `dry_run`, to queue them."""
         request = wire.StartPlanRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
         answer = await self._call(self._stub.StartPlan(request, timeout=START_S))
-        return document.decode(answer.plan, Plan, "the coordinator's plan")
+        return document.decode_response(answer.plan, Plan, "the coordinator's plan")
 
     async def abort(self, id: str) -> OperationState:
         answer = await self._call(
@@ -245,7 +245,7 @@ class Client:
             async for answer in self._stub.WatchEvents(
                 wire.WatchEventsRequest(host=host, follow=follow), metadata=self._metadata
             ):
-                yield document.decode(answer.event, Event, "an event")
+                yield document.decode_response(answer.event, Event, "an event")
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 
@@ -298,7 +298,7 @@ class Client:
     async def cluster_file(self) -> document.Object:
         """Return the running cluster as a cluster.yaml, with references in place of secrets."""
         answer = await self._call(self._stub.GetClusterFile(wire.GetClusterFileRequest(), timeout=REQUEST_TIMEOUT_S))
-        return document.decode(answer.file, document.Object, "the coordinator's cluster.yaml")
+        return document.decode_response(answer.file, document.Object, "the coordinator's cluster.yaml")
 
     async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:
         """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.host_files)."""
@@ -338,7 +338,7 @@ class Client:
             wanted = min(limit - len(entries), 1000) if limit else 0
             request = wire.ReadAuditRequest(user=user, since=since, limit=wanted, page=page)
             answer = await self._call(self._stub.ReadAudit(request, timeout=REQUEST_TIMEOUT_S, metadata=self._metadata))
-            entries += document.decode(answer.entries, list[AuditEntry], "the audit log")
+            entries += document.decode_response(answer.entries, list[AuditEntry], "the audit log")
             page = answer.next_page
             if not page or 0 < limit <= len(entries):
                 return entries[::-1], bool(page)
@@ -365,7 +365,7 @@ class Client:
 
 
 def _operation(data: bytes) -> OperationState:
-    return document.decode(data, OperationState, "the coordinator's operation")
+    return document.decode_response(data, OperationState, "the coordinator's operation")
 
 
 @contextlib.asynccontextmanager

@@ -303,7 +303,7 @@ async def own_states(
     async with identity.channel(",".join(addresses), member.identity) as channel:
         try:
             async for answer in FleetServiceStub(channel).WatchOwnOperation(request):
-                yield document.decode(answer.operation, OperationState, "the coordinator's operation")
+                yield document.decode_response(answer.operation, OperationState, "the coordinator's operation")
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, member.fleet_address) from error
 

@@ -28,7 +28,7 @@ class LogQuery(Document, frozen=True):
     previous: bool = False
 
 
-class LogLine(Document, frozen=True):
+class LogLine(Document, frozen=True, forbid_unknown_fields=False):
     """A log line. `time` is a Unix time from the host's clock. `text` can contain control characters."""
 
     time: float
