@@ -58,6 +58,7 @@ class Contents:
     Attributes:
         base: A bundle to copy files from: all of them if it has the same version, and otherwise those of its add-ons.
         config: The add-ons to collect charts and images for.
+        etcd: A release such as 3.6.11, or the tag of its image such as 3.6.11-0, instead of the one that kubeadm names.
     """
 
     version: str
@@ -69,6 +70,7 @@ class Contents:
     helm: str = ""
     base: Path | None = None
     config: addons.Config | None = None
+    etcd: str = ""
 
     def releases(self) -> dict[str, str]:
         """Return the versions of containerd, runc, cni-plugins and helm that are included. Raises InvalidInput."""
@@ -82,6 +84,8 @@ class Contents:
         for name, version in chosen.items():
             if not re.fullmatch(r"none|v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
                 raise InvalidInput(f"{version!r} is not a version of {name}", "use a version such as 1.2.3, or none")
+        if not re.fullmatch(r"(v?3\.\d+\.\d+(-\d+)?)?", self.etcd):
+            raise InvalidInput(f"{self.etcd!r} is not a version of etcd", "use a version such as 3.6.11")
         if not re.match(r"none|v?[34]\.", chosen[HELM]):
             raise InvalidInput(f"cannot include Helm {chosen[HELM]}: expected Helm 3 or 4", "omit --helm")
         if chosen[HELM] == "none" and self.config and self.config.has_charts:
@@ -111,7 +115,7 @@ def create(contents: Contents, directory: Path, sources: Sources, note: Callable
     if contents.base and base and base.kubernetes_version == str(version):
         etcd, artifacts = base.etcd_version, [bundle.copy(contents.base, each, each) for each in base.artifacts]
     else:
-        etcd, artifacts = _download(bundle, version, releases)
+        etcd, artifacts = _download(bundle, version, releases, contents.etcd.removeprefix("v"))
     if HELM in releases and not any((each.kind, each.name) == ("binary", HELM) for each in artifacts):
         artifacts += bundle.helm(releases[HELM])
     named = {*(each.name for each in extra), *(each.name for each in artifacts if each.kind == "image")}
@@ -129,9 +133,14 @@ def create(contents: Contents, directory: Path, sources: Sources, note: Callable
     return manifest
 
 
-def _download(bundle: _Bundle, version: Version, releases: dict[str, str]) -> tuple[str, list[BundleArtifact]]:
+def _download(
+    bundle: _Bundle, version: Version, releases: dict[str, str], etcd: str
+) -> tuple[str, list[BundleArtifact]]:
     """Download Kubernetes, etcd and the container runtime. Return etcd's version and the files."""
     own = [Reference.parse(line) for line in images(bundle.native_kubeadm(version), version)]
+    if etcd:
+        tag = etcd if "-" in etcd else f"{etcd}-0"
+        own = [Reference(each.host, each.repository, tag) if each.name == "etcd" else each for each in own]
     etcd = next((each.version.partition("-")[0] for each in own if each.name == "etcd"), "")
     if not etcd:
         raise InvalidInput(f"kubeadm {version} does not list an etcd image")
@@ -160,6 +169,8 @@ def _read_base(contents: Contents, directory: Path) -> Manifest | None:
         raise InvalidInput(
             f"cannot change the container runtime of {contents.base}", "omit --containerd, --runc and --cni-plugins"
         )
+    if is_same and contents.etcd.removeprefix("v").partition("-")[0] not in ("", base.etcd_version):
+        raise InvalidInput(f"cannot change etcd {base.etcd_version} of {contents.base}", "omit --etcd or --base")
     helm = next((each.version for each in base.artifacts if (each.kind, each.name) == ("binary", HELM)), "")
     if is_same and helm and contents.helm.removeprefix("v") not in ("", helm):
         raise InvalidInput(f"cannot change Helm {helm} of {contents.base}", "omit --helm")

@@ -120,6 +120,7 @@ def list_bundles(context: click.Context, output: Output) -> None:
     metavar="IMAGE",
     help="Additional container image to include, by tag or by digest. Can be repeated.",
 )
+@click.option("--etcd", default="", metavar="VERSION", help="etcd release to include. Defaults to that of kubeadm.")
 @click.option("--containerd", default="", metavar="VERSION", help="containerd release to include, or none.")
 @click.option("--runc", default="", metavar="VERSION", help="runc release to include with containerd.")
 @click.option("--cni-plugins", default="", metavar="VERSION", help="CNI plugins release to include, or none.")
@@ -135,6 +136,7 @@ def create(
     output_dir: Path | None,
     architecture: Architecture | None,
     images: tuple[str, ...],
+    etcd: str,
     containerd: str,
     runc: str,
     cni_plugins: str,
@@ -162,6 +164,8 @@ def create(
       kfctl bundle create --config cluster.yaml --base /root/bundle --output-dir /root/bundle-2
       # Include the image for the haproxy load balancer
       kfctl bundle create v1.36.7 --image docker.io/library/haproxy:3.2-alpine
+      # Create a bundle with the etcd that must run before etcd 3.7
+      kfctl bundle create v1.36.7 --etcd 3.6.11
       # Create a bundle for ARM hosts that have their own containerd
       kfctl bundle create v1.36.7 --architecture arm64 --containerd none
     """
@@ -184,7 +188,7 @@ def create(
     version = Patches(sources, note).resolve(version, [existing.kubernetes_version] if existing else [])
     architecture = architecture or (existing.architecture if existing else own_architecture())
     directory = output_dir or Path(f"bundle-{version}")
-    contents = Contents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config)
+    contents = Contents(version, architecture, images, containerd, runc, cni_plugins, helm, base, config, etcd)
     containerd = (
         "" if existing and existing.kubernetes_version == version else contents.releases().get("containerd", "")
     )

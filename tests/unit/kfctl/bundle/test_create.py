@@ -232,9 +232,9 @@ def release(site: Site) -> Site:
     return site
 
 
-def create(site: Site, directory: Path) -> Any:
+def create(site: Site, directory: Path, *flags: str) -> Any:
     sources = [f"--{name}={site.base}" for name in ("registry", "binaries-url", "github-url", "helm-url")]
-    sources += ["--containerd=none", "--cni-plugins=none"]
+    sources += ["--containerd=none", "--cni-plugins=none", *flags]
     return CliRunner().invoke(cli, ["bundle", "create", "v1.36.2", "--output-dir", str(directory), *sources])
 
 
@@ -305,3 +305,18 @@ def test_unknown_version_reports_http_404(site: Site, tmp_path: Path) -> None:
     result = create(site, tmp_path / "bundle")
     assert result.exit_code == 1
     assert "kubeadm.sha256: HTTP 404" in result.stderr
+
+
+def test_etcd_can_be_chosen(release: Site, tmp_path: Path) -> None:
+    for path in [each for each in release.files if each.startswith("/etcd-io/")]:
+        content = release.files[path]
+        release.files[path.replace("3.6.13", "3.6.16")] = (
+            content.replace(b"3.6.13", b"3.6.16") if "SUMS" in path else content
+        )
+    release.image("etcd", "3.6.16-0", b"newer")
+    assert create(release, tmp_path, "--etcd=latest").exit_code != 0
+    result = create(release, tmp_path, "--etcd=3.6.16")
+    assert result.exit_code == 0, result.output
+    manifest = verify(tmp_path)
+    images = [each.ref for each in manifest.artifacts if (each.kind, each.name) == ("image", "etcd")]
+    assert (manifest.etcd_version, images) == ("3.6.16", ["registry.k8s.io/etcd:3.6.16-0"])
