@@ -96,7 +96,7 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         ("node", _node),
         ("node", lambda context: _binaries(context, versions, late=True)),
         ("node", lambda _: _docker_images(versions)),
-        ("node", lambda _: iter(smoke_tests(spec, facts.runtime))),
+        ("node", lambda _: iter(smoke_tests(spec, facts))),
         ("node", _reboot),
         ("node", lambda context: iter(pod_attachments(context))),  # last, so that a failure holds back nothing
     )

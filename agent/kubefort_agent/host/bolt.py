@@ -63,6 +63,15 @@ def read(path: Path) -> Bucket:
     raise Unavailable(f"cannot read {path}: it changes too often")
 
 
+def read_bucket(path: Path, name: str) -> Bucket:
+    """Return one top-level bucket of a database of any size that nothing writes to. Raises Damaged or OSError."""
+    with path.open("rb") as file:
+        try:
+            return at(_Tree(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)).content(name), name)
+        except (ValueError, struct.error, RecursionError) as error:
+            raise Damaged(path, str(error)) from error
+
+
 def at(bucket: Bucket, *keys: str) -> Bucket:
     """Return a nested bucket, or an empty one if it does not exist."""
     for key in keys:
@@ -83,7 +92,7 @@ def number(bucket: Bucket, key: str) -> int:
 class _Tree:
     """Raises ValueError or struct.error for an invalid structure."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes | mmap.mmap) -> None:
         self._data, self._seen = memoryview(data), set[int]()
         first = self._meta_at(0)
         valid = [each for each in (first, self._meta_at(first.page_size if first else mmap.PAGESIZE)) if each]
@@ -91,10 +100,10 @@ class _Tree:
             raise ValueError("it has no valid header")
         self._meta = max(valid)
 
-    def content(self) -> Bucket:
+    def content(self, only: str = "") -> Bucket:
         if self._meta.freelist != _NO_FREELIST and _HEADER.unpack_from(self._page(self._meta.freelist))[1] != _FREELIST:
             raise ValueError("its list of free pages is invalid")
-        return dict(self._entries(self._page(self._meta.root)))
+        return dict(self._entries(self._page(self._meta.root), only))
 
     def _meta_at(self, offset: int) -> _Meta | None:
         raw = self._data[offset + _HEADER.size :][: _META.size]
@@ -117,19 +126,21 @@ class _Tree:
         self._seen.add(id)
         return rest[: (overflow + 1) * size]
 
-    def _entries(self, page: memoryview) -> Iterator[tuple[str, bytes | Bucket]]:
+    def _entries(self, page: memoryview, only: str = "") -> Iterator[tuple[str, bytes | Bucket]]:
         id, kind, count, _ = _HEADER.unpack_from(page)
         if kind not in (_BRANCH, _LEAF):
             raise ValueError(f"page {id} is invalid")
         for offset in range(_HEADER.size, _HEADER.size + count * _LEAF_ELEMENT.size, _LEAF_ELEMENT.size):
             if kind == _BRANCH:
-                yield from self._entries(self._page(_BRANCH_ELEMENT.unpack_from(page, offset)[2]))
+                yield from self._entries(self._page(_BRANCH_ELEMENT.unpack_from(page, offset)[2]), only)
                 continue
             is_bucket, position, key_size, value_size = _LEAF_ELEMENT.unpack_from(page, offset)
             entry = page[offset + position :][: key_size + value_size]
             if not key_size or len(entry) < key_size + value_size:
                 raise ValueError(f"page {id} is invalid")
             key, value = bytes(entry[:key_size]).decode(errors="replace"), entry[key_size:]
+            if only and key != only:
+                continue
             if is_bucket:  # a small bucket has no page of its own
                 root = _BUCKET.unpack_from(value)[0]
                 yield key, dict(self._entries(self._page(root) if root else value[_BUCKET.size :]))

@@ -15,10 +15,11 @@ from kubefort.model.crash_signatures import ALL, RUNTIMES, termination_log
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
+from kubefort.system.paths import ETCD_DATA
 from kubefort.system.retry import within
 
 from kubefort_agent import runmodes
-from kubefort_agent.host import journal, processes
+from kubefort_agent.host import bolt, journal, processes
 
 LINES = 300
 """Enough lines for a Go panic message and the goroutine dump that follows it."""
@@ -38,6 +39,7 @@ class TerminationLogs:
         self._due: dict[str, float] = {}
         self._logs: dict[str, tuple[str, ...]] = {}
         self._restarts: dict[str, int] = {}
+        self._data_version = ""
 
     async def add(self, spec: NodeSpec, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
         """Return the conditions with each exited component's log. Add containerd's if it has exited with kubelet."""
@@ -61,7 +63,18 @@ class TerminationLogs:
                 self._logs[name] = termination_log(name, await within(READ_TIMEOUT_S, self._tail(spec, name)))
             with contextlib.suppress(TimeoutError, KubefortError, OSError):
                 self._restarts[name] = await within(READ_TIMEOUT_S, runmodes.restarts(spec, name, self._root))
-        return msgspec.structs.replace(condition, log=self._logs.get(name, ()), restarts=self._restarts.get(name))
+            if name == "etcd":
+                self._data_version = await self._read_data_version()
+        log, version = self._logs.get(name, ()), self._data_version if name == "etcd" and name in self._logs else ""
+        return msgspec.structs.replace(condition, log=log, restarts=self._restarts.get(name), data_version=version)
+
+    async def _read_data_version(self) -> str:
+        """Return the cluster version in etcd's database, which says whether the previous etcd can still read it."""
+        path = self._root / ETCD_DATA.relative_to("/") / "member/snap/db"
+        with contextlib.suppress(TimeoutError, KubefortError, OSError):
+            bucket = await within(READ_TIMEOUT_S, asyncio.to_thread(bolt.read_bucket, path, "cluster"))
+            return bolt.text(bucket, "clusterVersion")
+        return ""
 
     async def _tail(self, spec: NodeSpec, name: str) -> list[str]:
         """Return the last lines of a component's log, from the current or the previous run."""

@@ -9,6 +9,7 @@ from typing import Literal
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
+from kubefort.model.text import quoted
 from kubefort.system import log
 from kubefort.system.process import CommandFailed, run
 
@@ -35,6 +36,7 @@ class SmokeTest(Resource):
         runner: What executes the artifact; "host" means that it runs directly.
         command: The binary and its arguments. For an image, an empty first word stands for its entrypoint.
         in_use: The image that `artifact` replaces. It is known to work, so it is tried too before a failure counts.
+        flags: The flags with which the component will run. It parses them before it prints its version.
     """
 
     id: str
@@ -42,6 +44,7 @@ class SmokeTest(Resource):
     runner: Literal["host", "containerd", "docker"]
     command: tuple[str, ...]
     in_use: Artifact | None = None
+    flags: tuple[str, ...] = ()
     check_interval_s = 60.0
 
     @property
@@ -71,7 +74,27 @@ class SmokeTest(Resource):
 
     async def apply(self, host: Host) -> None:
         if self._result(host) is None:
-            record_start(host, self._name, f"{self.id}\n{await self._confirmed_failure(host)}")
+            failure = await self._confirmed_failure(host) or await self._rejection(host)
+            record_start(host, self._name, f"{self.id}\n{failure}")
+
+    async def _rejection(self, host: Host) -> str:
+        """Return why an artifact that works does not accept its flags, or "" if it does."""
+        if not self.flags:
+            return ""
+        try:
+            await replace(self, command=(self.command[0], *self.flags, *self.command[1:]))._execute(host)
+        except CommandFailed as error:
+            if error.code is None or await self._failure(host):  # the runtime is at fault
+                return ""
+            lines = (error.stderr or error.stdout).strip().splitlines()
+            # The error comes before or after the usage text, and can repeat a flag's value.
+            output = _brief(" ".join(dict.fromkeys(lines[:1] + lines[-1:])))
+            return f"does not accept its flags: {quoted('its output', output)}"
+        except Unavailable:
+            raise
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot try the flags", artifact=self.artifact.name, error=str(error))
+        return ""
 
     async def _confirmed_failure(self, host: Host) -> str:
         """Return the failure, unless the image in use fails too. Raises CommandFailed if containerd is down.

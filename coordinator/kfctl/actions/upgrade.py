@@ -22,6 +22,7 @@ from kubefort.model.operation import (
     UpgradeArguments,
 )
 from kubefort.model.overview import HostOverview, Overview
+from kubefort.model.spec import minor_of
 from kubefort.model.text import printable_lines
 from kubefort.model.versions import Version, parse
 from msgspec.structs import replace
@@ -73,12 +74,23 @@ def targets(current: Version, bundles: list[str]) -> list[tuple[str, str]]:
     ]
 
 
+async def _may_need_etcd_step(client: Client, request: UpgradeArguments) -> bool:
+    """Return whether this is an upgrade by at most one minor version that brings another minor version of etcd."""
+    etcd = {each.kubernetes_version: minor_of(each.etcd_version) for each in await client.bundles()}
+    if request.rollback or len({*etcd.values()}) < 2 or (cluster := (await client.overview(NO_HOSTS)).cluster) is None:
+        return False
+    old, new = cluster.kubernetes_version, request.version
+    return etcd.get(old) != etcd.get(new) and not rules.blocker(parse(old), parse(new))
+
+
 async def _start(
     client: Client, request: UpgradeArguments, *, multi_minor: bool = False, dry_run: bool = False
 ) -> tuple[OperationState, ...]:
-    """Request the upgrade. Return its operation, followed by those that are queued for later minors."""
-    if multi_minor:
-        return (await client.start_plan("multi-minor-upgrade", request, dry_run)).operations
+    """Request the upgrade. Return its first operation, with the notes on all of them, and those queued after it."""
+    if multi_minor or await _may_need_etcd_step(client, request):
+        plan = await client.start_plan("multi-minor-upgrade", request, dry_run)
+        first, *later = plan.operations
+        return (replace(first, warnings=(*plan.differences, *first.warnings, *plan.warnings)), *later)
     return (await client.start("upgrade", request, dry_run),)
 
 
@@ -146,7 +158,7 @@ async def show_plan(
             return True
         operation, *later = await _start(client, request, multi_minor=multi_minor, dry_run=True)
         overview = await _with_all_phases(client, overview)
-    print_plan(overview, request, operation, output, later, multi_minor=bool(later))
+    print_plan(overview, request, operation, output, later, multi_minor=multi_minor and bool(later))
     return True
 
 
@@ -299,7 +311,7 @@ async def _start_and_follow(
     for each in later:
         report.note(f"queued: {each.title} ({each.id})")
 
-    reaches_version = multi_minor or not first.next  # otherwise it attached to a queue that goes further
+    reaches_version = multi_minor or bool(later) or not first.next  # otherwise it attached to a queue that goes further
 
     def result(last: OperationState) -> str:
         took = duration(last.ended - first.created)

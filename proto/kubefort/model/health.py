@@ -155,6 +155,7 @@ class Reason(enum.StrEnum):
     OPERATION_BLOCKED = "OperationBlocked"
     ETCD_QUORUM_LOST = "EtcdQuorumLost"
     ETCD_DATA_UNEXPECTED = "EtcdDataUnexpected"
+    ETCD_MEMBERS_DIFFER = "EtcdMemberListDiffers"
     EVEN_CONTROL_PLANE_COUNT = "EvenControlPlaneCount"
     EXTERNAL_CSR_PENDING = "ExternalCSRPending"
     VIP_NOT_RESPONDING = "VipNotResponding"

@@ -7,6 +7,7 @@ entry has the oldest minor version that was observed to reject it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
 
 import msgspec
 
@@ -171,6 +172,7 @@ _FEATURE_GATES = {
     35: """
         AllowServiceLBStatusOnNonLB ComponentSLIs KubeletConfigDropInDir LoadBalancerIPMode PodIndexLabel
         SizeMemoryBackedVolumes StatefulSetAutoDeletePVC StrictCostEnforcementForVAP StrictCostEnforcementForWebhooks
+        UserNamespacesPodSecurityStandards
     """,
     36: """
         CSIMigrationPortworx HonorPVReclaimPolicy InTreePluginPortworxUnregister MemoryManager
@@ -206,17 +208,33 @@ REMOVED_VALUES: Mapping[str, Mapping[str, int]] = {
 }
 
 
-def in_version(cluster: Cluster, version: str = "") -> Cluster:
+REMOVED_ETCD_FLAGS = {  # etcd.io/docs/v3.6/upgrades and etcd.io/docs/v3.7/upgrades
+    (3, 6): ("enable-v2", "experimental-enable-v2v3", "proxy", "proxy-*"),
+    (3, 7): ("experimental-*",),
+}
+"""The first etcd minor version that rejects them → patterns of flags."""
+
+Gates = Mapping[str, int]
+"""Feature gates that the table lacks → the minor version whose binary did not know the gate."""
+
+
+def in_version(cluster: Cluster, version: str = "", gates: Gates | None = None) -> Cluster:
     """Return the cluster at `version` (default: its own), without the extra arguments that this version has removed."""
     version = version or cluster.kubernetes_version
-    minor = parse(version).minor
-    components = {name: _known(name, settings, minor) for name, settings in cluster.components.items()}
-    documents = {"kubelet": _known_gates(cluster.kubelet, minor), "kube_proxy": _known_gates(cluster.kube_proxy, minor)}
+    minor, values = parse(version).minor, _values(gates)
+    components = {name: _known(name, settings, minor, values) for name, settings in cluster.components.items()}
+    documents = {name: _known_gates(getattr(cluster, name), minor, values) for name in ("kubelet", "kube_proxy")}
     return msgspec.structs.replace(cluster, kubernetes_version=version, components=components, **documents)
 
 
-def _known_gates(document: dict[str, object], minor: int) -> dict[str, object]:
-    gates, removed = document.get("featureGates"), REMOVED_VALUES["feature-gates"]
+def _values(gates: Gates | None) -> Mapping[str, Gates]:
+    return (
+        {**REMOVED_VALUES, "feature-gates": {**gates, **REMOVED_VALUES["feature-gates"]}} if gates else REMOVED_VALUES
+    )
+
+
+def _known_gates(document: dict[str, object], minor: int, values: Mapping[str, Gates]) -> dict[str, object]:
+    gates, removed = document.get("featureGates"), values["feature-gates"]
     if not isinstance(gates, dict):
         return document
     return {
@@ -225,34 +243,43 @@ def _known_gates(document: dict[str, object], minor: int) -> dict[str, object]:
     }
 
 
-def unknown(cluster: Cluster, version: str) -> list[str]:
+def unknown(cluster: Cluster, version: str, gates: Gates | None = None) -> list[str]:
     """Describe each of the cluster's extra arguments that `version` has removed."""
-    minor = parse(version).minor
+    minor, values = parse(version).minor, _values(gates)
     return [
         f"--{flag}{part and '='}{part} of {name}"
         for name, settings in cluster.components.items()
-        for flag, part in _unknown(name, settings, minor)
+        for flag, part in _unknown(name, settings, minor, values)
     ] + [
         f"featureGates.{gate} of {name}"
         for name, document in (("kubelet", cluster.kubelet), ("kube-proxy", cluster.kube_proxy))
-        if isinstance(gates := document.get("featureGates"), dict)
-        for gate in gates
-        if REMOVED_VALUES["feature-gates"].get(gate, minor + 1) <= minor
+        if isinstance(given := document.get("featureGates"), dict)
+        for gate in given
+        if values["feature-gates"].get(gate, minor + 1) <= minor
     ]
 
 
-def _unknown(component: str, settings: ComponentSettings, minor: int) -> Iterator[tuple[str, str]]:
+def removed_from_etcd(cluster: Cluster, version: tuple[int, ...]) -> list[str]:
+    """Return the cluster's extra arguments of etcd that etcd `version` is known to reject."""
+    patterns = [each for since, found in REMOVED_ETCD_FLAGS.items() if version >= since for each in found]
+    given = dict(arguments(cluster.component("etcd").extra_args))
+    return [f"--{flag}" for flag in given if any(fnmatchcase(flag, each) for each in patterns)]
+
+
+def _unknown(
+    component: str, settings: ComponentSettings, minor: int, values: Mapping[str, Gates]
+) -> Iterator[tuple[str, str]]:
     """Yield (flag, list item) for each removed argument. The item is "" if the whole flag was removed."""
     for flag, value in arguments(settings.extra_args):
         if REMOVED_FLAGS.get(component, {}).get(flag, minor + 1) <= minor:
             yield flag, ""
         for part in value.split(","):
-            if REMOVED_VALUES.get(flag, {}).get(part.partition("=")[0].strip(), minor + 1) <= minor:
+            if values.get(flag, {}).get(part.partition("=")[0].strip(), minor + 1) <= minor:
                 yield flag, part
 
 
-def _known(component: str, settings: ComponentSettings, minor: int) -> ComponentSettings:
-    removed = set(_unknown(component, settings, minor))
+def _known(component: str, settings: ComponentSettings, minor: int, table: Mapping[str, Gates]) -> ComponentSettings:
+    removed = set(_unknown(component, settings, minor, table))
     extra_args = dict(settings.extra_args)
     for flag in {flag for flag, _ in removed}:
         given = () if (flag, "") in removed else flag_values(extra_args[flag])

@@ -135,11 +135,15 @@ def minor_of(version: str) -> str:
 
 
 class Upgrade(Document, frozen=True):
-    """An upgrade in progress on a host: the target version and the step to reach."""
+    """An upgrade in progress on a host: the target version and the step to reach.
+
+    See kubefort.model.removed_flags.Gates for `removed_gates`.
+    """
 
     version: str
     artifacts: tuple[Artifact, ...]
     step: UpgradeStep
+    removed_gates: dict[str, int] = {}
 
 
 class SmokeTestSpec(Document, frozen=True):
@@ -265,7 +269,7 @@ class NodeSpec(Document, frozen=True):
         """Return the spec with the upgrade's version and artifacts, or unchanged if there is no upgrade."""
         if self.upgrade is None:
             return self
-        cluster = in_version(self.cluster, self.upgrade.version)
+        cluster = in_version(self.cluster, self.upgrade.version, self.upgrade.removed_gates)
         return msgspec.structs.replace(self, cluster=cluster, artifacts=self.upgrade.artifacts)
 
     @property

@@ -71,6 +71,7 @@ class Condition(AgentReport, frozen=True):
         log: If the component exited, the log lines that explain why. See kubefort.model.crash_signatures.
         restarts: If it is unhealthy and has not run for long, how often it has been restarted. Only an increase has a
             meaning, because the count does not start at a known time.
+        data_version: If etcd has exited, the cluster version in its data, such as "3.5.0". Empty if that is unknown.
     """
 
     name: Word
@@ -80,6 +81,7 @@ class Condition(AgentReport, frozen=True):
     log: Annotated[tuple[str, ...], Limit(text=500)] = ()
     restarts: int | None = None
     unknown: bool = False
+    data_version: Short = ""
 
     @property
     def failed(self) -> bool:

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model import reasons
-from kubefort.model.spec import Artifact, EtcdRestore
+from kubefort.model.spec import Artifact, EtcdRestore, minor_of
 from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, can_bump
 from kubefort.system.paths import ETCD_DATA
-from kubefort_agent.host import Host
+from kubefort_agent.host import Host, bolt
 from kubefort_agent.host.host import CoordinatorSource
 from kubefort_agent.resources import EtcdOrigin, restore_check
 from kubefort_agent.resources.base import ResourceError
@@ -204,3 +204,11 @@ async def test_interrupted_restore_restarts_from_the_old_data(
     async with members.client(0) as client:
         await serving(members, client, 0)
         assert await client.get("/registry/9") == b"9"
+
+
+async def test_cluster_version_is_read_from_the_data_of_a_stopped_member(members: Members) -> None:
+    async with members.client(0) as client:
+        running = (await client.status(client.endpoints[0])).version
+    members.processes[0].stop()
+    bucket = bolt.read_bucket(members.directory / "m0/member/snap/db", "cluster")
+    assert minor_of(bolt.text(bucket, "clusterVersion")) == minor_of(running)

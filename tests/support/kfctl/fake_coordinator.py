@@ -120,6 +120,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     plan: Plan = field(default_factory=Plan)
     events: list[Event] = field(default_factory=list)
     versions: list[str] = field(default_factory=lambda: ["v1.36.2"])
+    etcd_versions: dict[str, str] = field(default_factory=dict)
     logs: dict[str, list[tuple[LogLine, ...]]] = field(default_factory=dict)
     failures: dict[str, KubefortError] = field(default_factory=dict)
     asked: list[tuple[str, Any]] = field(default_factory=list)
@@ -238,7 +239,12 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("ListBundles", request, context)
         return control_pb2.ListBundlesResponse(
             bundles=[
-                control_pb2.Bundle(kubernetes_version=version, etcd_version="3.6.13", artifacts=12, size=3 << 20)
+                control_pb2.Bundle(
+                    kubernetes_version=version,
+                    etcd_version=self.etcd_versions.get(version, "3.6.13"),
+                    artifacts=12,
+                    size=3 << 20,
+                )
                 for version in self.versions
             ]
         )

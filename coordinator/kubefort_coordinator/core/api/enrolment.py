@@ -8,7 +8,7 @@ import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import canonical
-from kubefort.model.cluster import Cluster, HostKubelet
+from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostKubelet
 from kubefort.model.operation import JoinArguments
 from kubefort.model.status import Facts
 from kubefort.pki import identity
@@ -110,6 +110,8 @@ class Enrolment(EnrolmentServiceServicer):
             replace_failed = request.bare and not is_retry and self._must_rejoin(cluster, host)
             if replace_failed:
                 host = msgspec.structs.replace(host, stage="enrolled", joined=False, etcd=None, adopted=False)
+            if host.role == CONTROL_PLANE and (replace_failed or known is None):
+                host = self._at_running_version(cluster, host)
             coordinator.records.put_host(host)
             if is_retry:
                 operation = self._same_operation(host, tuple(request.ignored_checks))
@@ -172,6 +174,19 @@ class Enrolment(EnrolmentServiceServicer):
                 f"if this host is a clone of {name}, change its hostname and machine-id; if the key of {name} is "
                 f"compromised, run `kfctl node revoke {name}` first",
             ) from error
+
+    def _at_running_version(self, cluster: ClusterRecord, host: HostRecord) -> HostRecord:
+        """Return a new control-plane host with the version of an unfinished upgrade, if all the others run it."""
+        coordinator, upgrade = self._coordinator, cluster.upgrade
+        others = [each.name for each in coordinator.hosts.control_planes() if each.name != host.name]
+        alive = [name for name in others if not coordinator.sessions.is_overdue(name)]
+        if (
+            upgrade
+            and not upgrade.done
+            and {coordinator.hosts.has_version(name, upgrade.new) for name in alive} == {True}
+        ):
+            return msgspec.structs.replace(host, version=upgrade.new, node_upgrade=None, attempt=None)
+        return host
 
     def _must_rejoin(self, cluster: ClusterRecord, host: HostRecord) -> bool:
         """Return whether a host with no cluster state must rejoin. Raises Refused if it had the only etcd data."""

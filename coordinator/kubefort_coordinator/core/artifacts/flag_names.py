@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from functools import partial
+from pathlib import Path
 
+from kubefort.config import flag_trial
 from kubefort.config.flag_check import doubts, name_problems
-from kubefort.errors import InvalidInput
-from kubefort.model.cluster import Cluster
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model.cluster import Cluster, HostKubelet
 from kubefort.model.document import encode
 
 from kubefort_coordinator.core.artifacts.bundles import Bundles
@@ -25,3 +28,29 @@ def require_known_flags(cluster: Cluster, bundles: Bundles) -> None:
     found = off_loop.result(encode(cluster), lambda: asyncio.run(name_problems(cluster, binary, strict=False)))
     if errors := [str(each) for each in found if each.severity == "error"]:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and check it with `kfctl config validate`")
+
+
+def try_flags(cluster: Cluster, bundles: Bundles, etcd: str, kubelets: Iterable[HostKubelet] = ()) -> set[str]:
+    """Return the feature gates that the cluster's version does not know. Raises Refused if it rejects anything else.
+
+    `etcd` is the bundle that provides etcd. Call this within `off_loop.run`: it runs the binaries with --version.
+    """
+    version, trials = cluster.kubernetes_version, flag_trial.trials(cluster, kubelets)
+    if not trials:
+        return set()
+
+    def binary(name: str) -> Path | None:
+        return bundles.executable(etcd if name == "etcd" else version, name)
+
+    verdict = off_loop.result((version, etcd, trials), partial(flag_trial.judge, trials, binary))
+    if verdict.rejected:
+        titles = {
+            name: f"{name} {bundles.get(etcd).etcd_version if name == 'etcd' else version}" for name in verdict.rejected
+        }
+        raise Refused(
+            "; ".join(
+                f"{titles[name]} does not start with {', '.join(each)}" for name, each in verdict.rejected.items()
+            ),
+            "remove or correct each in cluster.yaml, and run `kfctl apply`",
+        )
+    return verdict.removed_gates

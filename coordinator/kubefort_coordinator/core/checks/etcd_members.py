@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
+from dataclasses import replace
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.spec import minor_of
+from kubefort.model.status import Condition
 
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.desired.version_overrides import source
+from kubefort_coordinator.core.state.records import HostRecord, Records
 
 
 def peer_url(host: HostRecord) -> str:
@@ -24,6 +29,50 @@ def member_of(members: Sequence[Member], host: HostRecord) -> Member | None:
     """Return the etcd member on a host, or None. It may still be listed with a previous address of the host."""
     urls = {f"https://{host_port(each, 2380)}" for each in (host.address, *host.previous_addresses)}
     return next((member for member in members if urls.intersection(member.peer_urls)), None)
+
+
+async def list_members(etcd: EtcdClient, records: Records) -> tuple[Member, ...]:
+    """Return the members, each with the client URL of its host. The list itself can lack a member's name and URL."""
+    members, external = await etcd.members(), records.require_cluster().cluster.external_etcd
+    known = {
+        own.id: replace(own, name=own.name or host.name, client_urls=(f"https://{host_port(host.address, 2379)}",))
+        for host in (() if external else records.control_plane_hosts())
+        if (own := member_of(members, host)) and (own.started or (host.etcd is not None and not own.is_learner))
+    }
+    return tuple(known.get(each.id, each) for each in members)
+
+
+def failure(coordinator: Coordinator, host: str, component: str = "etcd") -> Condition | None:
+    """Return the condition of a component if the host's agent reports that it has failed."""
+    session = coordinator.sessions.session(host)
+    found = session.status.condition(component) if session.status and session.connections else None
+    return found if found and found.failed else None
+
+
+def has_exited(coordinator: Coordinator, host: str) -> bool:
+    """Return whether the host's member keeps exiting. One that only lacks quorum has failed too, but runs."""
+    return (found := failure(coordinator, host)) is not None and found.restarts is not None
+
+
+def etcd_source(coordinator: Coordinator, host: HostRecord) -> str:
+    """Return the version of the bundle whose etcd the host is told to run."""
+    version = coordinator.publisher.spec(host.name).running.cluster.kubernetes_version
+    return source(coordinator.bundles, version, host.overrides, "etcd")
+
+
+def can_return_to(coordinator: Coordinator, old: str) -> bool:
+    """Return whether etcd `old` can still read the data: etcd converts it once every member runs a newer minor version.
+
+    A member that keeps exiting has not run that version if its data says so or, failing that, if it was never healthy.
+    """
+    for host in coordinator.hosts.control_planes("etcd"):
+        if minor_of(coordinator.bundles.get(etcd_source(coordinator, host)).etcd_version) == minor_of(old):
+            return True
+        found = failure(coordinator, host.name) if has_exited(coordinator, host.name) else None
+        is_new = not host.node_upgrade.done if host.node_upgrade else bool(host.attempt and "etcd" in host.overrides)
+        if found and (minor_of(found.data_version) == minor_of(old) if found.data_version else is_new):
+            return True
+    return False
 
 
 async def member_health(etcd: EtcdClient, members: Sequence[Member]) -> tuple[MemberHealth, ...]:
@@ -47,7 +96,9 @@ async def _health_of(etcd: EtcdClient, member: Member) -> MemberHealth:
 async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str:
     """Move leadership off a host's member and return "", or return what to wait for if it cannot stop safely."""
     async with coordinator.etcd() as etcd:
-        members = await etcd.members()
+        if failure(coordinator, host.name) and not await _is_in_quorum(etcd, host):
+            return ""  # stopping it costs nothing, and etcd may not answer until it is repaired
+        members = await list_members(etcd, coordinator.records)
         own = member_of(members, host)
         if own is None:
             return ""
@@ -57,6 +108,12 @@ async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str:
             return f"etcd to tolerate stopping a member ({blocker})"
         await transfer_leadership(coordinator, etcd, own, health)
     return ""
+
+
+async def _is_in_quorum(etcd: EtcdClient, host: HostRecord) -> bool:
+    with contextlib.suppress(KubefortError):
+        return (await etcd.status(f"https://{host_port(host.address, 2379)}")).leader != 0
+    return False
 
 
 async def transfer_leadership(

@@ -23,7 +23,7 @@ from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
-from kubefort_coordinator.core.checks.etcd_members import member_health
+from kubefort_coordinator.core.checks.etcd_members import list_members, member_health
 from kubefort_coordinator.core.clients.kubernetes import metrics, workloads
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
@@ -88,7 +88,7 @@ async def _unready_api_servers(coordinator: Coordinator) -> dict[str, str]:
 
 async def _unhealthy_members(coordinator: Coordinator) -> list[str]:
     async with coordinator.etcd() as client:
-        health = await member_health(client, await client.members())
+        health = await member_health(client, await list_members(client, coordinator.records))
     return [view.name for view in health if view.learner or not view.healthy]
 
 

@@ -8,7 +8,14 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.pki.ca import issued_before, key_id
 
-from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, prepare_stop
+from kubefort_coordinator.core.checks.etcd_members import (
+    failure,
+    has_exited,
+    list_members,
+    member_health,
+    member_of,
+    prepare_stop,
+)
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -95,7 +102,8 @@ async def stop_blocker(coordinator: Coordinator, host: str, component: str) -> s
     coordinator.hosts.require_unpaused(host)
     if component not in CONTROL_PLANE_COMPONENTS:
         return ""
-    wait = other_control_plane_blocker(coordinator, host)
+    is_repair = failure(coordinator, host, component) or has_exited(coordinator, host)  # the others may need it first
+    wait = "" if is_repair else other_control_plane_blocker(coordinator, host)
     return wait or (
         await prepare_stop(coordinator, coordinator.records.require_host(host)) if component == "etcd" else ""
     )
@@ -109,7 +117,7 @@ async def started_blocker(coordinator: Coordinator, host: str, component: str) -
         return wait
     if component == "etcd":
         async with coordinator.etcd() as client:
-            own = member_of(await client.members(), record)
+            own = member_of(await list_members(client, coordinator.records), record)
             if own is None or not all(view.healthy for view in await member_health(client, [own])):
                 return f"the etcd member on {host} to be healthy"
     ready, why = await coordinator.kubernetes(host).ready()
@@ -135,7 +143,7 @@ async def etcd_blocker(coordinator: Coordinator, host: str) -> str:
     """
     record = coordinator.records.require_host(host)
     async with coordinator.etcd() as client:
-        members = await client.members()
+        members = await list_members(client, coordinator.records)
         own = member_of(members, record)
         if unhealthy := [view for view in await member_health(client, members) if not view.healthy or view.learner]:
             wait = f"etcd on {', '.join(view.name for view in unhealthy)} to be healthy"

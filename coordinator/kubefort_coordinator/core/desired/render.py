@@ -228,7 +228,9 @@ def render(
     )
     if host.untainted:
         cluster = msgspec.structs.replace(cluster, control_plane_workloads=True)
-    record = msgspec.structs.replace(record, cluster=in_version(cluster, version_of(record, host)))
+    record = msgspec.structs.replace(
+        record, cluster=in_version(cluster, version_of(record, host), record.removed_gates)
+    )
     hosts, node_upgrade = tuple(hosts), host.node_upgrade
     peers = sorted(
         (
@@ -257,7 +259,9 @@ def render(
         rotating_keys=rotating_keys(record, host),
         key_versions=rotated_keys(record, host),
         renew_before=host.renew_before,
-        upgrade=Upgrade(node_upgrade.version, artifacts_for(cluster, host, upcoming), node_upgrade.step)
+        upgrade=Upgrade(
+            node_upgrade.version, artifacts_for(cluster, host, upcoming), node_upgrade.step, record.removed_gates
+        )
         if node_upgrade
         else None,
         smoke_test=host.smoke_test,

@@ -13,7 +13,9 @@ from kubefort.errors import Refused
 from kubefort.kubeadm.upgrades import sort_key
 from kubefort.model import runtimes
 from kubefort.model.cluster import Cluster
+from kubefort.model.removed_flags import removed_from_etcd
 from kubefort.model.spec import Artifact, minor_of
+from kubefort.model.status import Condition
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.artifacts.bundles import Bundles
@@ -24,6 +26,9 @@ PARTS = {
     "containerd": (*runtimes.BINARIES["containerd"], "runc"),
 }
 """Component → the names of its artifacts."""
+
+LAST_STOPS: Mapping[tuple[int, ...], str] = {(3, 5): "3.5.26", (3, 6): "3.6.11"}
+"""etcd minor version → the release that all members need before the next minor version (etcd.io/docs, "Upgrading")."""
 
 
 def source(bundles: Bundles, version: str, overrides: Mapping[str, str], component: str) -> str:
@@ -64,14 +69,14 @@ def etcd_blocker(old: str, new: str) -> str:
     steps = etcd_sort_key(new)[1] - etcd_sort_key(old)[1]
     if steps < 0:
         return f"etcd {new} cannot read the data of etcd {old}"
-    if steps == 1 and (3, 6) <= etcd_sort_key(old) < (3, 6, 11):  # etcd.io/docs/v3.7/upgrades
-        return f"etcd {new} requires all members to run 3.6.11 or later first, but found {old}"
+    if steps == 1 and etcd_sort_key(old) < etcd_sort_key(needed := LAST_STOPS.get(etcd_sort_key(old)[:2], "")):
+        return f"etcd {new} requires all members to run {needed} or later first, but found {old}"
     return f"etcd {old} and {new} are {steps} minor versions apart (upgrade one at a time)" if steps > 1 else ""
 
 
-def etcd_revert_blocker(old: str, new: str) -> str:
+def etcd_revert_blocker(old: str, new: str, failure: Condition | None) -> str:
     """Return why a member that has started `new` must not be reverted to `old` automatically, or "" if it may."""
-    if minor_of(old) == minor_of(new):
+    if minor_of(old) in (minor_of(new), failure and minor_of(failure.data_version)):
         return ""
     return f"etcd {new} may have changed its data in a way that etcd {old} cannot read"
 
@@ -81,13 +86,12 @@ def require_etcd_flags(cluster: Cluster, version: str) -> None:
 
     The flags are not dropped like those of other components, because most of them continue under another name.
     """
-    given = cluster.component("etcd").extra_args
-    flags = [f"--{name}" for name, value in given.items() if name.startswith("experimental-") and value is not None]
-    if flags and not cluster.external_etcd and etcd_sort_key(version) >= (3, 7):
+    flags = removed_from_etcd(cluster, etcd_sort_key(version))
+    if flags and not cluster.external_etcd:
         raise Refused(
             f"etcd {version} does not start with {', '.join(flags)}",
-            "in cluster.yaml, replace each with its etcd 3.6 flag or feature gate; on a running cluster, then run "
-            "`kfctl apply`",
+            "in cluster.yaml, remove each, or replace it with its etcd 3.6 flag or feature gate; on a running "
+            "cluster, then run `kfctl apply`",
         )
 
 
@@ -95,10 +99,7 @@ def etcd_warning(old: str, new: str) -> str:
     """Return a warning about an etcd upgrade from `old` to `new`, or "" for a patch upgrade."""
     if minor_of(old) == minor_of(new):
         return ""
-    final = f"once all members run etcd {new}, you cannot roll back to {old}"
-    if (3, 5) <= etcd_sort_key(old) < (3, 5, 26):  # etcd#19557, etcd#20967
-        return f"{final}; if members were ever added or removed, upgrade to 3.5.26 or later first, or 3.6 may not start"
-    return final
+    return f"once all members run etcd {new}, you cannot roll back to {old}"
 
 
 def etcd_sort_key(version: str) -> tuple[int, ...]:

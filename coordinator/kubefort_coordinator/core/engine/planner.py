@@ -72,7 +72,8 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
                 listed = (
                     PhaseState(each.name, each.title, host=each.host) for each in kind.phases(resolved, coordinator)
                 )
-                warnings = (*kind.warnings(resolved, coordinator), *await kind.live_warnings(step, coordinator))
+                warnings = await off_loop.run(partial(kind.warnings, resolved, coordinator))
+                warnings += await kind.live_warnings(step, coordinator)
                 state = msgspec.structs.replace(state, phases=(*listed,), warnings=warnings)
             states.append(state)
         else:

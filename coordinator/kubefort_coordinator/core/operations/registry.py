@@ -9,7 +9,7 @@ from kubefort_coordinator.core.engine.operation import Kinds, OperationType
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.operations import bootstrap, join, reset
-from kubefort_coordinator.core.operations.upgrade import cluster, multi_minor
+from kubefort_coordinator.core.operations.upgrade import cluster
 
 
 def operation_types(features: Iterable[Feature]) -> Kinds:
@@ -23,4 +23,4 @@ def operation_types(features: Iterable[Feature]) -> Kinds:
 
 
 def planners(features: Iterable[Feature]) -> Mapping[str, Planner[Any]]:
-    return {kind.name: kind for kind in (*(kind for each in features for kind in each.planners), multi_minor.PLANNER)}
+    return {kind.name: kind for each in features for kind in each.planners}

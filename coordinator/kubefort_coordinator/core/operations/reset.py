@@ -15,7 +15,7 @@ from kubefort.model.operation import DrainSettings, ResetArguments
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import vip
-from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, transfer_leadership
+from kubefort_coordinator.core.checks.etcd_members import list_members, member_health, member_of, transfer_leadership
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S, not_converged
 from kubefort_coordinator.core.clients.etcd.quorum import (
     MemberHealth,
@@ -73,7 +73,7 @@ class DrainHost(Phase):
         others = [each for each in coordinator.hosts.control_planes("etcd") if each.name != self.host]
         if host.cordon is None and host.etcd is not None and others:  # evict nothing for a removal that is refused
             async with coordinator.etcd(*others) as etcd:
-                members = await etcd.members()
+                members = await list_members(etcd, coordinator.records)
                 if own := member_of(members, host):
                     _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
         await cordon.hold(coordinator, self.host)
@@ -109,7 +109,7 @@ class RemoveEtcdMember(Phase):
                 )
             return DONE
         async with coordinator.etcd(*others) as etcd:
-            members = await etcd.members()
+            members = await list_members(etcd, coordinator.records)
             own, health = member_of(members, host), await member_health(etcd, members)
             if own is not None:
                 _require_removable(self.host, own.id, health, force=self.force)
@@ -119,7 +119,9 @@ class RemoveEtcdMember(Phase):
                     return outcome
                 await transfer_leadership(coordinator, etcd, own, health)
                 await etcd.remove(own.id)
-                health = await member_health(etcd, [member for member in await etcd.members() if member.id != own.id])
+                health = await member_health(
+                    etcd, [member for member in await list_members(etcd, coordinator.records) if member.id != own.id]
+                )
         lost = without_quorum(health)
         return Wait(f"etcd to have quorum without {self.host} ({lost})", 1.0) if lost else DONE
 

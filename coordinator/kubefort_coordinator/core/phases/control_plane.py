@@ -11,13 +11,15 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint
 from kubefort.model.spec import EtcdMembership
 
-from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, peer_url
+from kubefort_coordinator.core.checks.etcd_members import etcd_source, list_members, member_health, member_of, peer_url
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, NotInSync
 from kubefort_coordinator.core.clients.etcd.quorum import add_blocker, remove_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import node_of
+from kubefort_coordinator.core.desired.version_overrides import etcd_sort_key
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 0.3
@@ -81,25 +83,25 @@ class JoinEtcd(Phase):
         if not others:
             raise KubefortError("no control-plane host runs etcd yet", "re-run `kfctl init` to finish the bootstrap")
         async with coordinator.etcd(*others) as etcd:
-            members = await etcd.members()
+            members = await list_members(etcd, coordinator.records)
             own = member_of(members, host)
             if own is not None and host.etcd is None and await _is_stale(etcd, members, own):
                 await etcd.remove(own.id)
                 coordinator.events.record(host.name, "EtcdMemberRemoved", f"removed the stale etcd member {host.name}")
-                members, own = await etcd.members(), None
+                members, own = await list_members(etcd, coordinator.records), None
             if own is None:
                 blocker = add_blocker(await member_health(etcd, members))
                 if blocker:
                     return Wait(f"etcd to be ready for a new member ({blocker})", 1.0)
                 own = await etcd.add_learner([peer_url(host)])
-                members = await etcd.members()
+                members = await list_members(etcd, coordinator.records)
             if host.etcd is None:
                 named = [(member.name, url) for member in members for url in member.peer_urls if member.id != own.id]
                 first = coordinator.records.require_cluster().first
                 initial = sorted((*named, (host.name, peer_url(host))), key=lambda each: each[0] != first)
-                coordinator.publisher.update_host(
-                    host.name, etcd=EtcdMembership((*initial,), "existing", f"{own.id:x}")
-                )
+                membership = EtcdMembership((*initial,), "existing", f"{own.id:x}")
+                overrides = _overrides(coordinator, host, others)
+                coordinator.publisher.update_host(host.name, etcd=membership, overrides=overrides)
             coordinator.publisher.advance_stage(host.name, "etcd")
             if not own.is_learner:
                 return DONE
@@ -110,6 +112,18 @@ class JoinEtcd(Phase):
             except NotInSync as error:
                 return Wait(f"etcd on {host.name} to be in sync ({error.message})", POLL_INTERVAL_S)
         return DONE
+
+
+def _overrides(coordinator: Coordinator, host: HostRecord, others: Sequence[HostRecord]) -> dict[str, str]:
+    """Return the overrides of a new member. etcd rejects one with an older minor version than all the `others`."""
+
+    def minor(each: HostRecord) -> tuple[int, ...]:
+        return etcd_sort_key(coordinator.bundles.get(etcd_source(coordinator, each)).etcd_version)[:2]
+
+    if all(etcd_source(coordinator, each) == etcd_source(coordinator, host) for each in others):
+        return host.overrides
+    oldest = min(others, key=minor)
+    return host.overrides | ({"etcd": etcd_source(coordinator, oldest)} if minor(oldest) > minor(host) else {})
 
 
 async def _is_stale(etcd: EtcdClient, members: Sequence[Member], own: Member) -> bool:

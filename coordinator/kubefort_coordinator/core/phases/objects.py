@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
-from kubefort.model.removed_flags import in_version
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes.install import install
@@ -27,8 +26,7 @@ class ApplyObjects(Phase):
         return "Upload cluster configuration and RBAC rules"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        cluster = coordinator.records.require_cluster().cluster
-        cluster = in_version(cluster)
+        cluster = coordinator.records.require_cluster().in_effect
         control_planes = coordinator.hosts.control_planes()
         if not control_planes:  # a forced reset of the last one can overlap with this operation
             raise Refused("the cluster has no control-plane host", "run `kfctl nodes` to see the hosts")
@@ -57,7 +55,7 @@ class ApplyCoreComponents(Phase):
         return "Install kube-proxy and CoreDNS"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted = addon_objects(coordinator.records.require_cluster().cluster, coordinator.publisher.artifacts())
+        wanted = addon_objects(coordinator.records.require_cluster().in_effect, coordinator.publisher.artifacts())
         await install(coordinator.kubernetes(), wanted)
         feature.notice(coordinator, hooks.ObjectsInstalled(wanted))
         return DONE

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from kubefort.model.cluster import CONTROL_PLANE
 
+from kubefort_coordinator.core.checks.etcd_members import has_exited
 from kubefort_coordinator.core.checks.vip import holders
 from kubefort_coordinator.core.context import Coordinator
 
@@ -19,8 +20,10 @@ def rollout_order(coordinator: Coordinator, hosts: Iterable[str], first: Collect
     """
     held = holders(coordinator)
 
-    def rank(name: str) -> tuple[bool, bool, bool]:
-        return coordinator.records.require_host(name).role != CONTROL_PLANE, name not in first, name in held
+    def rank(name: str) -> tuple[bool, ...]:
+        is_worker = coordinator.records.require_host(name).role != CONTROL_PLANE
+        # No other etcd member may stop while one is down, so the change that repairs it must reach it first.
+        return is_worker, not has_exited(coordinator, name), name not in first, name in held
 
     return tuple(sorted(dict.fromkeys(hosts), key=rank))
 

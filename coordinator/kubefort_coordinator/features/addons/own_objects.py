@@ -63,7 +63,7 @@ def component_of(ref: ObjectRef) -> str:
 
 def wanted(coordinator: Coordinator, cluster: Cluster | None = None) -> dict[ObjectRef, Object]:
     """Return the objects that cluster.yaml asks for, except those that one of its add-ons has taken over."""
-    cluster, found = cluster or coordinator.records.require_cluster().cluster, list[Object]()
+    cluster, found = cluster or coordinator.records.require_cluster().in_effect, list[Object]()
     with contextlib.suppress(InvalidInput):  # the bundle is missing
         found = addon_objects(cluster, coordinator.publisher.artifacts())
     found += rbac(rules(parse(cluster.kubernetes_version)))

@@ -96,9 +96,10 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
             warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {missing}")
             return Steps((), tuple(found.differences), tuple(warnings))
         options = UpgradeArguments(target, arguments.drain, False, arguments.bandwidth, arguments.ignored_checks)
-        steps = version.with_upgrades(
+        steps, of_etcd = version.with_upgrades(
             steps, arguments.applied_to(options), loader.overlay(cluster, file, named), coordinator
         )
+        found.differences[1:1] = of_etcd
     _check(steps, coordinator, target)
     if file.profile == "cis" != cluster.profile:
         warnings.append(

@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import version_of, with_run_modes
+from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine.planner import Steps
 from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
-from kubefort_coordinator.core.operations.upgrade import multi_minor
 from kubefort_coordinator.core.operations.upgrade.node_phases import has_switched
+from kubefort_coordinator.features.component_upgrade import multi_minor
 from kubefort_coordinator.features.reconfigure import settings
 
 Step = tuple[str, Document]
@@ -51,8 +53,8 @@ def target(wanted: str, coordinator: Coordinator, awaited: Collection[str] = ())
 
 def with_upgrades(
     steps: list[Step], arguments: UpgradeArguments, wanted: Cluster, coordinator: Coordinator
-) -> list[Step]:
-    """Return the steps with one checked upgrade for each minor version. `wanted` has the file's settings.
+) -> tuple[list[Step], tuple[str, ...]]:
+    """Return the steps with the checked upgrades, and how these change etcd. `wanted` has the file's settings.
 
     The file is written for the new version. So the add-ons follow the upgrades, and so do the settings of the hosts,
     unless the upgrades depend on them and the old version accepts them.
@@ -62,27 +64,40 @@ def with_upgrades(
     later = ("addons",) if change_first else ("configure", "addons")
     return [
         *(each for each in steps if each[0] not in later),
-        *((upgrade.OPERATION_TYPE.name, each) for each in found),
+        *found.operations,
         *(each for each in steps if each[0] in later),
-    ]
+    ], found.differences
 
 
 def _upgrades(
     arguments: UpgradeArguments, wanted: Cluster, change: ConfigureArguments | None, coordinator: Coordinator
-) -> tuple[list[UpgradeArguments], bool]:
+) -> tuple[Steps, bool]:
     """Return the upgrades, and whether `change` must go before them."""
     current, members = coordinator.records.require_cluster().cluster, coordinator.hosts.members()
     modes = {name: each.run_mode for name, each in wanted.components.items()}
     unchanged = replace(with_run_modes(current, modes), load_balancer=wanted.load_balancer)
     can_go_first = change is not None and _is_valid_now(change, coordinator)
-    stopped = any(each.settings or each.fields or (each.attempt and each.attempt.failure) for each in members)
+    stopped = any(each.settings or each.fields or each.attempt for each in members) or _is_new_since_stop(
+        change, coordinator
+    )
     if not (stopped and can_go_first):  # otherwise the change may be the fix
         try:
-            return _checked(arguments, unchanged, coordinator), False
+            return multi_minor.plan(arguments, coordinator, unchanged), False
         except Refused:
             if not can_go_first:
                 raise
-    return _checked(arguments, wanted, coordinator), True
+    return multi_minor.plan(arguments, coordinator, wanted), True
+
+
+def _is_new_since_stop(change: ConfigureArguments | None, coordinator: Coordinator) -> bool:
+    """Return whether the last upgrade has stopped, and `change` is not the one that was planned to follow it."""
+    operations = coordinator.records.operations()
+    started = [
+        each.state for each in operations if each.state.kind == upgrade.OPERATION_TYPE.name and not each.deferred
+    ]
+    if change is None or not started or started[-1].status not in ("failed", "paused", "aborted"):
+        return False
+    return not any(each.deferred and each.arguments == journal.stored(change) for each in operations)
 
 
 def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:
@@ -94,9 +109,3 @@ def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:
     except InvalidInput:
         return False
     return True
-
-
-def _checked(arguments: UpgradeArguments, cluster: Cluster, coordinator: Coordinator) -> list[UpgradeArguments]:
-    found = multi_minor.upgrades(arguments, coordinator, cluster)
-    upgrade.check(upgrade.OPERATION_TYPE.resolve(found[0], coordinator), coordinator, cluster)
-    return found

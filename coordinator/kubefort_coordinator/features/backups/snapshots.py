@@ -17,7 +17,7 @@ from kubefort.model.spec import Artifact
 from kubefort.system import files
 from kubefort.system.paths import SNAPSHOTS
 
-from kubefort_coordinator.core.checks.etcd_members import member_health
+from kubefort_coordinator.core.checks.etcd_members import list_members, member_health
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -130,7 +130,7 @@ async def take(coordinator: Coordinator, plain: Path, name: str = "", series: st
     """Write a new snapshot to `plain` in a workspace, verify it, and return a record that is not stored yet."""
     version = coordinator.records.require_cluster().cluster.kubernetes_version
     async with coordinator.etcd() as etcd:
-        source = await _healthy_endpoint(etcd)
+        source = await _healthy_endpoint(coordinator, etcd)
         await etcd_data.require_expected(coordinator, etcd)
         require_space_for(coordinator, (await etcd.status(source)).db_size)
         await save(etcd.snapshot(source), plain)
@@ -368,8 +368,8 @@ def clear(coordinator: Coordinator) -> None:
     shutil.rmtree(directory(coordinator) / WORK, ignore_errors=True)
 
 
-async def _healthy_endpoint(etcd: EtcdClient) -> str:
-    members = await etcd.members()
+async def _healthy_endpoint(coordinator: Coordinator, etcd: EtcdClient) -> str:
+    members = await list_members(etcd, coordinator.records)
     voters = {view.id for view in await member_health(etcd, members) if view.healthy and not view.learner}
     source = next((member for member in members if member.id in voters and member.client_urls), None)
     if source is None:

@@ -7,13 +7,15 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.artifact_rules import PACKAGE_VERSION
+from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ComponentUpgradeArguments, DrainSettings
 from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import rollout
-from kubefort_coordinator.core.checks import health_gates, host_health, runtimes
+from kubefort_coordinator.core.artifacts.flag_names import try_flags
+from kubefort_coordinator.core.checks import etcd_members, health_gates, host_health, runtimes
 from kubefort_coordinator.core.checks.host_health import health_blocker, stability_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -75,7 +77,7 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
     """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record, version = coordinator.records.require_bootstrapped_cluster(), arguments.version
     check_rollout(arguments, coordinator)
-    if arguments.skipped:
+    if arguments.skipped and arguments.component != "etcd":  # only workers can be skipped
         raise Refused(
             f"cannot skip {', '.join(arguments.skipped)} in a component upgrade",
             "bring the host back online, or remove it with `kfctl node remove`",
@@ -100,12 +102,22 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
         )
     if component == "etcd":
         coordinator.records.require_stacked_etcd()
-        if blocker := version_overrides.etcd_blocker(*_etcd(arguments, coordinator)):
+        old, new = _etcd(arguments, coordinator)
+        is_return = bool(_ahead(arguments, coordinator)) and etcd_members.can_return_to(coordinator, new)
+        if not is_return and (blocker := version_overrides.etcd_blocker(old, new)):
             raise Refused(blocker, "run `kfctl bundle list` to see the etcd version of each bundle")
-        version_overrides.require_etcd_flags(record.cluster, coordinator.bundles.get(version).etcd_version)
-        coordinator.bundles.restore_tool(version)
-        if any(run_modes(record.cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
-            coordinator.bundles.require_binaries(version, ["etcd"])
+        check_etcd_bundle(coordinator, version, record.cluster)
+
+
+def check_etcd_bundle(coordinator: Coordinator, version: str, cluster: Cluster) -> None:
+    """Raise Refused if the members cannot run the etcd of bundle `version` with these settings."""
+    bundles, own = coordinator.bundles, cluster.kubernetes_version
+    bundles.require_signed(version, () if version == own else cluster.trusted_keys)
+    version_overrides.require_etcd_flags(cluster, bundles.get(version).etcd_version)
+    try_flags(Cluster(own, components={"etcd": cluster.component("etcd")}), bundles, version)
+    bundles.restore_tool(version)
+    if any(run_modes(cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
+        bundles.require_binaries(version, ["etcd"])
 
 
 def _check_containerd(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> None:
@@ -209,9 +221,11 @@ class UpgradeComponent(ChangeHosts):
         return self.component == "etcd"
 
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        if host.restarts.get(self.component) == self.requested_at or host.overrides.get(self.component) == self.version:
-            return {}
         overrides = {self.component: self.version} if is_override(self.component, self.version) else {}
+        # Two requests can have the same time, so that decides only for a package.
+        is_requested = not overrides and host.restarts.get(self.component) == self.requested_at
+        if is_requested or host.overrides.get(self.component) == self.version:
+            return {}
         if self._is_unaffected(coordinator, host.name):
             return {"overrides": {**host.overrides, **overrides}} if overrides else {}
         restarts = {**host.restarts, self.component: self.requested_at}
@@ -234,7 +248,9 @@ class UpgradeComponent(ChangeHosts):
             return ""
         record, bundles = coordinator.records.require_cluster(), coordinator.bundles
         old = version_overrides.etcd_version(bundles, record.cluster.kubernetes_version, record.overrides)
-        return version_overrides.etcd_revert_blocker(old, bundles.get(self.version).etcd_version)
+        return version_overrides.etcd_revert_blocker(
+            old, bundles.get(self.version).etcd_version, etcd_members.failure(coordinator, host.name)
+        )
 
     def hint(self, coordinator: Coordinator) -> str:
         record = coordinator.records.require_cluster()

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+from kubefort_coordinator.core.checks.etcd_members import list_members
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, MemberStatus
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
+from kubefort_coordinator.core.state.records import Records
 
 TIMEOUT_S = 600.0
 """Timeout for compacting or defragmenting one member: enough for several GiB on a slow disk."""
@@ -54,12 +56,12 @@ class DefragmentEtcd(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
-            return await defragment_next(etcd)
+            return await defragment_next(etcd, coordinator.records)
 
 
-async def defragment_next(etcd: EtcdClient) -> Outcome:
+async def defragment_next(etcd: EtcdClient, records: Records) -> Outcome:
     """Defragment one member, if the others keep quorum meanwhile. Return DONE once none is left."""
-    members = await etcd.members()
+    members = await list_members(etcd, records)
     found = [(member, await etcd.status(url)) for member in members for url in member.client_urls[:1]]
     data = min(status.db_in_use for _, status in found)  # equal on all members once they have compacted
     due = [each for each in found if each[1].db_size > data * SLACK + SLACK_BYTES]

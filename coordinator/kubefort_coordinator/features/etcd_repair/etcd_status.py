@@ -13,6 +13,7 @@ from kubefort.model.text import one_line
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.etcd_repair.decision import may_be_alive
@@ -34,7 +35,7 @@ async def read(coordinator: Coordinator) -> EtcdStatus:
             etcd.endpoints = tuple(answering)
             with contextlib.suppress(KubefortError, TimeoutError):
                 by_id = {status.member_id: url for url, status in statuses.items() if status}
-                for each in await within(TIMEOUT_S, etcd.members()):
+                for each in await within(TIMEOUT_S, etcd_members.list_members(etcd, coordinator.records)):
                     listed[by_id.get(each.id) or _url(each, hosts)] = each
         statuses |= await _statuses(etcd, [url for url in listed if url not in statuses])
     members = (_member(url, hosts.get(url, ""), listed.get(url), statuses[url]) for url in listed or urls)

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from kubefort.model import document
 from kubefort.model.document import Document
+from kubefort.model.health import Problem
 from kubefort.v1 import control_pb2 as wire
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.etcd_repair import decision, defragment, etcd_status, rebuild
+from kubefort_coordinator.features.etcd_repair import decision, defragment, etcd_status, member_lists, rebuild
 
 
 async def _rebuild(coordinator: Coordinator) -> Document | None:
@@ -28,3 +29,6 @@ class EtcdRepair(Feature):
             return wire.GetEtcdStatusResponse(status=document.encode(await etcd_status.read(coordinator)))
 
         return {"GetEtcdStatus": status}
+
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
+        return [each for each in await member_lists.check(coordinator) if not each.hosts or each.host in hosts]

@@ -9,7 +9,7 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import RebuildEtcdArguments
 
-from kubefort_coordinator.core.checks.etcd_members import member_health, member_of, transfer_leadership
+from kubefort_coordinator.core.checks.etcd_members import list_members, member_health, member_of, transfer_leadership
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.clients.etcd.quorum import remove_blocker
 from kubefort_coordinator.core.context import Coordinator
@@ -61,7 +61,7 @@ class RetireEtcdMember(Phase):
                 f"{host.name} has the only remaining etcd member", "repair the other members first; run `kfctl doctor`"
             )
         async with coordinator.etcd(*others) as etcd:
-            members = await etcd.members()
+            members = await list_members(etcd, coordinator.records)
             own = member_of(members, host)
             if own is None:
                 return None

@@ -169,7 +169,9 @@ async def _quorum_blocker(coordinator: Coordinator, host: HostRecord) -> str:
         return "it has the only etcd member"
     try:
         async with coordinator.etcd(*others) as etcd:
-            voters = [each for each in await etcd.members() if not each.is_learner]
+            voters = [
+                each for each in await etcd_members.list_members(etcd, coordinator.records) if not each.is_learner
+            ]
             own = etcd_members.member_of(voters, host)
             health = await etcd_members.member_health(etcd, [each for each in voters if each is not own])
     except KubefortError as error:

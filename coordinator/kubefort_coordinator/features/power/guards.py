@@ -71,7 +71,7 @@ async def etcd_health(coordinator: Coordinator, host: HostRecord) -> tuple[dict[
     if host.etcd is not None:
         async with coordinator.etcd() as etcd:
             with contextlib.suppress(KubefortError):  # there is no list without quorum
-                members = await etcd.members()
+                members = await etcd_members.list_members(etcd, coordinator.records)
                 names = {etcd_members.member_of(members, each): each.name for each in hosts}
                 health = await etcd_members.member_health(etcd, members)
                 found = {names.get(each, view.name): view for each, view in zip(members, health, strict=True)}

@@ -47,7 +47,7 @@ class FullEtcd:
         try:
             async with EtcdClient(*replica.access()) as etcd:
                 if await etcd.full_members():
-                    note = await within(steps.DefragmentEtcd.deadline, _free_space(etcd))
+                    note = await within(steps.DefragmentEtcd.deadline, _free_space(etcd, Records(replica.store)))
                     await replica.in_thread(lambda: replica.leave_note(note))
         except TimeoutError as error:
             raise Unavailable("etcd is full, and defragmenting it timed out") from error
@@ -55,12 +55,12 @@ class FullEtcd:
             self._due = time.monotonic() + TURN_S * len(config.addresses)
 
 
-async def _free_space(etcd: EtcdClient) -> str:
+async def _free_space(etcd: EtcdClient, records: Records) -> str:
     """Compact and defragment etcd, clear the alarm, and return the message for the EtcdNoSpace event."""
     message = await steps.no_space_message(etcd)
     LOG.warning("freeing space in etcd", reason=message)
     await etcd.compact(steps.TIMEOUT_S)
-    while isinstance(outcome := await steps.defragment_next(etcd), Wait):
+    while isinstance(outcome := await steps.defragment_next(etcd, records), Wait):
         LOG.info("defragmenting etcd", waiting_for=outcome.what)
         await asyncio.sleep(outcome.retry_after)
     await steps.clear_alarm(etcd)

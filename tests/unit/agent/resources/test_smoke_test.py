@@ -132,4 +132,31 @@ def test_smoke_test_of_a_component_does_not_replace_its_running_binary() -> None
     binary, run = (each for each in after if each not in before)
     assert tuple(each for each in after if each in before) == before
     assert isinstance(binary, Binary)
-    assert run == replace(KUBELET, command=(str(binary.path), "--version"))
+    assert isinstance(run, SmokeTest)
+    assert replace(run, flags=()) == replace(KUBELET, command=(str(binary.path), "--version"))
+
+
+@pytest.mark.parametrize(("flag", "fails"), [("--good=1", False), ("--gone=1", True)])
+async def test_binary_must_accept_its_flags(
+    host: Host, place: Callable[[str, str], Path], flag: str, fails: bool
+) -> None:
+    script = (
+        '#!/bin/sh\ncase "$*" in --gone*) echo "unknown $1" >&2; exit 1;; *--version) echo v1.36.2;; *) exit 1;; esac'
+    )
+    place("/kubelet", script).chmod(0o755)
+    test = replace(KUBELET, flags=(flag,))
+    await test.apply(host)
+    assert [flag in line for line in await test.diff(host)] == [True] * fails
+
+
+def test_components_are_tried_with_the_flags_of_the_new_version() -> None:
+    given = {"kube-apiserver": {"v": "4", "cloud-provider": "external", "bind-address": "$(IP)"}, "kubelet": {"v": "3"}}
+    cluster = make_cluster(components={name: ComponentSettings(extra_args={**each}) for name, each in given.items()})
+    images = (Artifact("image", name, "3" * 64, 1, f"r.io/{name}:3.6.13-0") for name in ("kube-apiserver", "etcd"))
+    new = (*images, KUBELET.artifact)
+    spec = make_spec(cluster, upgrade=Upgrade("v1.37.0", new, "artifacts"), smoke_test=SmokeTestSpec("1", new))
+    flags = {each.artifact.name: each.flags for each in desired.resources(spec, FACTS) if isinstance(each, SmokeTest)}
+    assert {"--v=4", "--secure-port=6443"} <= {*flags["kube-apiserver"]}
+    assert not any(each.startswith(("--cloud-provider", "--bind-address")) for each in flags["kube-apiserver"])
+    assert "--feature-gates=InitialCorruptCheck=true" in flags["etcd"]
+    assert "--v=3" in flags["kubelet"]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 from kfctl.actions.upgrade import targets, tree
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.operation import DrainSettings, GateSettings, NodeArguments, PhaseState, Plan, UpgradeArguments
@@ -282,3 +283,31 @@ def test_drift_plan_counts_the_unknown_hosts_that_it_does_not_list(kfctl: Kfctl,
     *listed, last = kfctl("plan").output.splitlines()
     assert (len(listed), "30 more" in last) == (20, True)
     assert len(json.loads(kfctl("plan", "-o", "json").output)["unknown"]) == 50
+
+
+def test_the_coordinator_plans_an_upgrade_to_another_etcd_minor(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    fake.overview = Overview("9.9.9", 9.0, Cluster("v1.35.6"), (host("cp1"),))
+    fake.versions, fake.etcd_versions = ["v1.35.6", "v1.36.2"], {"v1.35.6": "3.5.16"}
+    later = operation("queued", "upgrade-2", "upgrade")
+    fake.plan = Plan((*fake.states, later), ("the etcd step",), ("an omitted gate",))
+    planned = kfctl("upgrade", "plan", "v1.36.2").output
+    assert ("the etcd step" in planned, "an omitted gate" in planned, "--multi-minor" in planned) == (True, True, False)
+    assert kfctl("upgrade", "apply", "v1.36.2").exit_code == 0
+    assert [request.dry_run for request in fake.requests("StartPlan")] == [True, False]
+
+
+def test_unknown_fields_of_a_response_are_ignored(kfctl: Kfctl, fake: Any) -> None:
+    cluster = {"kubernetesVersion": "v1.35.6", "components": {"etcd": {"extraArgs": {"a": "b"}, "future": 1}}}
+    state = json.loads(document.encode(fake.states[0]))
+    fake.states = [{**state, "future": [1], "phases": [{**each, "future": {}} for each in state["phases"]]}]
+    result = kfctl("restart", "kubelet")
+    assert result.exit_code == 0, result.output
+    overview = json.loads(document.encode(Overview("9.9.9", 9.0))) | {"cluster": cluster}
+    found = document.decode_response(document.encode(overview), Overview, "it").cluster
+    assert found is not None
+    assert found.component("etcd").extra_args == {"a": "b"}
+    data = document.encode(cluster)
+    with pytest.raises(InvalidInput):
+        document.decode(data, Cluster, "it")
+    with pytest.raises(InvalidInput):
+        document.decode_response(b'{"kubernetesVersion": 1, "future": 1}', Cluster, "it")

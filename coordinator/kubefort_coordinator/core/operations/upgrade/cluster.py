@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from functools import partial
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
+from kubefort.kubeadm.kubelet import for_host
 from kubefort.model import outdated
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import UpgradeArguments
@@ -15,6 +17,7 @@ from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import feature, hooks, rollout
+from kubefort_coordinator.core.artifacts.flag_names import try_flags
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -109,10 +112,13 @@ def check_rollout(arguments: UpgradeArguments, coordinator: Coordinator) -> None
     rollout.check(arguments, coordinator)
 
 
-def check(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None) -> None:
+def check(
+    arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluster | None = None, etcd: str = ""
+) -> None:
     """Raise Refused if the cluster cannot be upgraded to the version, and InvalidInput for invalid arguments.
 
-    `settings` are those that the cluster will have by then, if they are not the current ones.
+    `settings` are those that the cluster will have by then, if they are not the current ones. Likewise, `etcd` is the
+    bundle that etcd will come from.
     """
     record, target = coordinator.records.require_bootstrapped_cluster(), parse(arguments.version)
     members = coordinator.hosts.members()
@@ -135,11 +141,15 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator, settings: Clust
         hint = "run `kfctl upgrade rollback` instead" if is_rollback else "run `kfctl upgrade plan` to list upgrades"
         raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
     feature.check(coordinator, arguments)
-    check_bundle(arguments, coordinator, settings=settings)
+    check_bundle(arguments, coordinator, settings=settings, etcd=etcd)
 
 
 def check_bundle(
-    arguments: UpgradeArguments, coordinator: Coordinator, old: str = "", settings: Cluster | None = None
+    arguments: UpgradeArguments,
+    coordinator: Coordinator,
+    old: str = "",
+    settings: Cluster | None = None,
+    etcd: str = "",
 ) -> None:
     """Raise Refused if the bundle is unsigned or incomplete, or its etcd cannot follow `old`'s (default: now)."""
     record, members = coordinator.records.require_cluster(), coordinator.hosts.members()
@@ -147,10 +157,12 @@ def check_bundle(
     coordinator.bundles.require_signed(arguments.version, cluster.trusted_keys)
     for host in members:
         coordinator.bundles.get(arguments.version).require_architecture(host.name, host.facts.architecture)
-    before, after = _etcd(arguments, coordinator, old)
+    before, after = _etcd(arguments, coordinator, old, etcd)
     version_overrides.require_etcd_flags(cluster, after)
     if blocker := version_overrides.etcd_blocker(before, after):
-        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", "see `kfctl upgrade apply -h`")
+        hint = f"run `kfctl upgrade plan {arguments.version}` to see the steps that etcd needs"
+        raise Refused(f"cannot upgrade to {arguments.version}: {blocker}", hint)
+    removed_gates(coordinator, arguments.version, cluster)
     artifacts = coordinator.bundles.artifacts(arguments.version)
     found = {artifact.name for artifact in artifacts}
     missing = [name for name in NEEDED if name not in found]
@@ -167,12 +179,31 @@ def check_bundle(
     coordinator.bundles.require_addons(arguments.version, record.cluster.kubernetes_version, names)
 
 
-def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "") -> tuple[str, ...]:
+def _etcd(arguments: UpgradeArguments, coordinator: Coordinator, old: str = "", etcd: str = "") -> tuple[str, ...]:
     """Return the etcd versions before (at `old`, default: now) and after. An external etcd does not change."""
     record = coordinator.records.require_cluster()
     now = old or record.cluster.kubernetes_version
     both = (now, now if record.cluster.external_etcd else arguments.version)
-    return tuple(version_overrides.etcd_version(coordinator.bundles, each, record.overrides) for each in both)
+    overrides = {"etcd": etcd} if etcd else record.overrides
+    return tuple(version_overrides.etcd_version(coordinator.bundles, each, overrides) for each in both)
+
+
+def removed_gates(coordinator: Coordinator, version: str, settings: Cluster) -> dict[str, int]:
+    """Ask the binaries of `version`, and return ClusterRecord.removed_gates for it. Raises like `try_flags`."""
+    record, bundles, minor = coordinator.records.require_cluster(), coordinator.bundles, parse(version).minor
+    etcd = version_overrides.source(bundles, version, record.overrides, "etcd")
+    kubelets = (host.kubelet for host in coordinator.hosts.members())
+    found = try_flags(in_version(settings, version, record.removed_gates), bundles, etcd, kubelets)
+    is_next = minor > parse(record.cluster.kubernetes_version).minor  # the settings of running hosts must not change
+    return dict.fromkeys(sorted(found) if is_next else (), minor) | record.removed_gates
+
+
+def omissions(coordinator: Coordinator, version: str, settings: Cluster) -> list[str]:
+    """Return a warning about the settings that `version` has removed, if there are any."""
+    gates, own = removed_gates(coordinator, version, settings), (host.kubelet for host in coordinator.hosts.members())
+    variants = (settings, *(for_host(settings, each) for each in own if each.fields or each.flags))
+    found = dict.fromkeys(name for each in variants for name in unknown(each, version, gates))
+    return [f"{version} does not support {', '.join(found)}, which will be omitted"] if found else []
 
 
 def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -187,8 +218,8 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
         *first_lines([*_unreachable_warnings(arguments, coordinator)]),
     ]
     found.append(version_overrides.etcd_warning(*_etcd(arguments, coordinator)))
-    if unsupported := unknown(record.cluster, arguments.version):
-        found.append(f"{arguments.version} does not support {', '.join(unsupported)}, which will be omitted")
+    with contextlib.suppress(Refused):  # only in a plan, in which an earlier step corrects the flag
+        found += omissions(coordinator, arguments.version, record.cluster)
     if len(coordinator.hosts.members()) == 1:
         found.append("the cluster has only one node, which is not drained: the new kubelet may restart its containers")
     return tuple(filter(None, [*found, *downtime_warning(coordinator)]))
@@ -219,7 +250,8 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         return
     record = coordinator.records.require_cluster()
     before = record.health_baseline if record.upgrade and not record.upgrade.done else None
-    coordinator.publisher.update_cluster(upgrade=make_plan(arguments, coordinator), health_baseline=before)
+    plan, gates = make_plan(arguments, coordinator), removed_gates(coordinator, arguments.version, record.cluster)
+    coordinator.publisher.update_cluster(upgrade=plan, health_baseline=before, removed_gates=gates)
     for host in coordinator.hosts.members():
         # Record each host's version, because the cluster's version changes before the workers are upgraded.
         coordinator.publisher.update_host(host.name, version=version_of(record, host))

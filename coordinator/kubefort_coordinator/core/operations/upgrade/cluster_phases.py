@@ -12,6 +12,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
+from kubefort_coordinator.core.checks.etcd_members import list_members
 from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
 from kubefort_coordinator.core.clients.kubernetes.workloads import rollout_status
@@ -214,7 +215,11 @@ class AdvanceEtcdSnapshot(Phase):
         settings = coordinator.records.require_cluster().cluster.component("etcd")
         count = int(settings.flag("snapshot-count") or SNAPSHOT_COUNT)
         async with coordinator.etcd() as etcd:
-            states = [await etcd.status(url) for member in await etcd.members() for url in member.client_urls[:1]]
+            states = [
+                await etcd.status(url)
+                for member in await list_members(etcd, coordinator.records)
+                for url in member.client_urls[:1]
+            ]
             if any(each.version.startswith("3.5.") for each in states):
                 for _ in range(count // AT_ONCE + 1):
                     await asyncio.gather(*(etcd.full_members() for _ in range(AT_ONCE)))  # alarm reads go through Raft

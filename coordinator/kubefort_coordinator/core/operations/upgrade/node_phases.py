@@ -15,6 +15,7 @@ from kubefort.model.removed_flags import in_version
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.checks import host_health, preflight, unchecked
+from kubefort_coordinator.core.checks.etcd_members import failure
 from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of, version_of
@@ -134,8 +135,8 @@ class UpgradeNodes(ChangeHosts):
         versions = {name: coordinator.publisher.spec(name).running.cluster.kubernetes_version for name in workers}
         if ahead := [name for name, version in versions.items() if parse(version).minor > parse(old).minor]:
             return f"the kubelet on {format_names(ahead)} would be newer than an API server of {old}"
-        etcd = (etcd_version(coordinator.bundles, each, host.overrides) for each in (old, self.version))
-        return etcd_revert_blocker(*etcd) if host.etcd is not None else ""
+        before, after = (etcd_version(coordinator.bundles, each, host.overrides) for each in (old, self.version))
+        return etcd_revert_blocker(before, after, failure(coordinator, host.name)) if host.etcd is not None else ""
 
     def hint(self, coordinator: Coordinator) -> str:
         return "to give up the upgrade and return every host to the previous version, run `kfctl upgrade rollback`"

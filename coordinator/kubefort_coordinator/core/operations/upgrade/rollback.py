@@ -113,11 +113,11 @@ def check(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         )
     _require_runnable(coordinator, upgrade.old)
     old, new = (etcd_version(coordinator.bundles, each, record.overrides) for each in (upgrade.old, upgrade.new))
-    versions = {
-        coordinator.publisher.spec(host.name).running.cluster.kubernetes_version
-        for host in coordinator.hosts.control_planes()
-    }
-    if minor_of(old) != minor_of(new) and versions == {upgrade.new} and not record.cluster.external_etcd:
+    if (
+        minor_of(old) != minor_of(new)
+        and not record.cluster.external_etcd
+        and not etcd_members.can_return_to(coordinator, old)
+    ):
         restore = f"`kfctl restore --snapshot {upgrade.snapshot} --discard-current-data`"
         raise Refused(
             f"cannot roll back: all etcd members were upgraded to {new}, and etcd {old} cannot read their data",

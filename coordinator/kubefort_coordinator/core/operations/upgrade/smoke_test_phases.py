@@ -110,8 +110,8 @@ def require_usable(coordinator: Coordinator, version: str, hosts: Iterable[str])
         lines = [f"  {format_names(names)}: {message}" for message, names in failures.items()][:MAX_FAILURES]
         raise Withdrawn(
             "\n".join([f"cannot use bundle {version}; this step stopped and changed nothing:", *lines]),
-            "create the bundle again with `kfctl bundle create`, add it with `kfctl bundle add DIRECTORY`, and re-run "
-            f"the command; if only the smoke test is at fault, pass --ignore-preflight-errors={CHECK}",
+            "correct a rejected flag with `kfctl apply`, or else create the bundle again and run `kfctl bundle add`; "
+            f"then re-run the command; if only the smoke test is at fault, pass --ignore-preflight-errors={CHECK}",
         )
 
 

@@ -70,6 +70,7 @@ class ClusterChanges(TypedDict, total=False):
     reverted_term: int
     tunnel: TunnelUse
     core_objects: tuple[str, ...]
+    removed_gates: dict[str, int]
 
 
 class HostChanges(TypedDict, total=False):

@@ -13,6 +13,7 @@ from kubefort.model.operation import OperationState
 from kubefort.model.overview import IdentityState, SigningRequest
 from kubefort.model.power import Bmc
 from kubefort.model.power_record import PowerRecord
+from kubefort.model.removed_flags import in_version
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.spec import (
     Artifact,
@@ -230,6 +231,7 @@ class ClusterRecord(Document, frozen=True):
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
         reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
         core_objects: The objects that the cluster is known to have had; see features.addons.own_objects.
+        removed_gates: The feature gates that hosts omit; see kubefort.model.removed_flags.Gates.
     """
 
     cluster: Cluster
@@ -265,6 +267,12 @@ class ClusterRecord(Document, frozen=True):
     other_vips: tuple[VirtualIP, ...] = ()
     tunnel: TunnelUse = ""
     core_objects: tuple[str, ...] = ()
+    removed_gates: dict[str, int] = {}
+
+    @property
+    def in_effect(self) -> Cluster:
+        """Return the settings without what the cluster's version has removed."""
+        return in_version(self.cluster, gates=self.removed_gates)
 
     @property
     def vips(self) -> tuple[VirtualIP, ...]:

@@ -17,8 +17,8 @@ from kubefort.model.operation import (
 )
 from kubefort.model.status import RuntimeStatus
 from kubefort_coordinator.core.checks import runtimes
-from kubefort_coordinator.core.operations.upgrade import multi_minor
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
+from kubefort_coordinator.features.component_upgrade import multi_minor
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from kubefort.errors import Refused
-from kubefort_coordinator.core.operations.upgrade.multi_minor import upgrade_path
+from kubefort_coordinator.features.component_upgrade.multi_minor import upgrade_path
 
 
 def test_the_path_takes_the_newest_release_of_each_minor() -> None:

@@ -1,0 +1,109 @@
+"""Try the operator's flags and feature gates on the binaries of a version that the cluster does not run yet.
+
+Every component parses its flags, and the control plane also checks its feature gates, before --version makes it exit.
+It opens no port and no data. Only exit codes count, and a binary that cannot run here says nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
+from kubefort.model.cluster import Cluster, HostKubelet, arguments
+from kubefort.system.process import CommandFailed, run
+
+TIMEOUT_S = 20.0
+_GATES = "feature-gates"
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The flags of a component and its feature gates (as "Name=true"), and the binary that is asked about them."""
+
+    component: str
+    binary: str
+    flags: tuple[str, ...] = ()
+    gates: tuple[str, ...] = ()
+
+
+@dataclass
+class Verdict:
+    """The feature gates that no longer exist, and component → what else makes it exit. Values are left out."""
+
+    removed_gates: set[str] = field(default_factory=set)
+    rejected: dict[str, list[str]] = field(default_factory=dict)
+
+
+def trials(cluster: Cluster, kubelets: Iterable[HostKubelet] = ()) -> tuple[Trial, ...]:
+    """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags."""
+    return tuple(each for each in dict.fromkeys(_trials(cluster, kubelets)) if each.flags or each.gates)
+
+
+def _trials(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Trial]:
+    for name in (*CONTROL_PLANE_COMPONENTS, "kubelet", PROXY):
+        if name == "etcd" and cluster.external_etcd:
+            continue
+        given = on_host(cluster.component(name), LOOPBACKS[0]).extra_args
+        # The kubelet replaces $(NAME) in a static pod. etcd's gates are its own, and are never omitted.
+        pairs = (each for each in arguments(given) if "$(" not in each[1] and (each[0] != _GATES or name == "etcd"))
+        flags = tuple(f"--{flag}={value}" for flag, value in pairs)
+        gates = () if name == "etcd" else tuple(items(given.get(_GATES)))
+        if name in CONTROL_PLANE_COMPONENTS:
+            yield Trial(name, name, flags, gates)
+        else:  # These check their feature gates only when they start. The API server has the same ones.
+            yield Trial(name, name, flags)
+            document = cluster.kubelet if name == "kubelet" else cluster.kube_proxy
+            yield Trial(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
+    for own in kubelets:
+        gates = (*_gates_in(cluster.kubelet), *_gates_in(own.fields), *items(own.flags.get(_GATES)))
+        yield Trial("kubelet", "kube-apiserver", gates=gates)
+
+
+def _gates_in(document: dict[str, object]) -> list[str]:
+    gates = document.get("featureGates")
+    given = gates.items() if isinstance(gates, dict) else ()
+    return [f"{name}={str(on).lower()}" for name, on in given if on is not None]
+
+
+def judge(wanted: Iterable[Trial], binary: Callable[[str], Path | None]) -> Verdict:
+    """Ask the binaries. `binary` returns the path of one, if the bundle has it. Blocks, even in an event loop."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, _judge(wanted, binary)).result()
+
+
+async def _judge(wanted: Iterable[Trial], binary: Callable[[str], Path | None]) -> Verdict:
+    verdict = Verdict()
+    for trial in wanted:
+        with contextlib.suppress(CommandFailed, OSError):
+            if (path := binary(trial.binary)) and (rejected := await _rejected(path, trial, verdict.removed_gates)):
+                verdict.rejected.setdefault(trial.component, []).extend(rejected)
+    return verdict
+
+
+async def _rejected(path: Path, trial: Trial, removed: set[str]) -> list[str]:
+    """Return what the binary rejects, apart from the feature gates that it does not know. Add those to `removed`."""
+
+    async def accepts(flags: Sequence[str], *gates: str) -> bool:
+        joined = (f"--{_GATES}={','.join(gates)}",) if gates else ()
+        return (await run(str(path), *flags, *joined, "--version", timeout=TIMEOUT_S, check=False)).code == 0
+
+    if await accepts(trial.flags, *trial.gates) or not await accepts(()):
+        return []
+    if not await accepts(trial.flags):
+        alone = [each for each in trial.flags if not await accepts((each,))]
+        return [each.partition("=")[0] for each in alone or trial.flags]
+    for name in (each.partition("=")[0].strip() for each in trial.gates):
+        # A gate that exists accepts at least its default.
+        if not await accepts(trial.flags, f"{name}=true") and not await accepts(trial.flags, f"{name}=false"):
+            removed.add(name)
+    rest = [each for each in trial.gates if each.partition("=")[0].strip() not in removed]
+    if await accepts(trial.flags, *rest):
+        return []
+    alone = [each for each in rest if not await accepts(trial.flags, each)]
+    return [f"the feature gate {each}" for each in alone or rest]

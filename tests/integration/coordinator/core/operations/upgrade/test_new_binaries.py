@@ -1,0 +1,335 @@
+"""Upgrades that ask the new binaries, take the steps that etcd needs, and can be repaired while etcd is down."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import shlex
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+import yaml
+from kubefort.config import loader
+from kubefort.errors import Refused, Unavailable
+from kubefort.model import document
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry
+from kubefort.model.health import Reason
+from kubefort.model.operation import (
+    ApplyArguments,
+    ComponentUpgradeArguments,
+    GateSettings,
+    Plan,
+    ResetArguments,
+)
+from kubefort.model.removed_flags import unknown
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import NodeStatus
+from kubefort.pki import identity
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.core.checks import host_health, startup
+from kubefort_coordinator.core.clients.etcd.client import Member
+from kubefort_coordinator.core.phases.control_plane import JoinEtcd
+from kubefort_coordinator.core.state.records import NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
+from kubefort_coordinator.features.component_upgrade import multi_minor
+from kubefort_coordinator.features.etcd_repair import member_lists
+from kubefort_coordinator.features.etcd_repair.feature import EtcdRepair
+from msgspec.structs import replace
+
+from tests.support.coordinator.fakes import FakeEtcd, FakeKubernetes, bundle
+from tests.support.coordinator.faults import crashing, reporting
+from tests.support.coordinator.running import Running
+from tests.support.coordinator.upgrade import ENTRIES, NEW, OLD, PLANES, cluster, options, upgrade
+
+DATA = Path(__file__).parents[5] / "data/upgrade"
+ONE, STEP = ENTRIES[:1], "v1.35.9"
+BAD = {"etcd": ComponentSettings(extra_args={"log-level": "bad"})}
+QUICK = GateSettings(0.0)
+
+
+@pytest.fixture(autouse=True)
+async def _quick_verdicts(running: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    monkeypatch.setattr(startup, "CRASH_LOOP_S", 0.0)
+    monkeypatch.setattr("kubefort_coordinator.core.checks.health_gates.MEASURE_RETRIES_S", ())
+    async with reporting(running.world):
+        yield
+
+
+def add(running: Running, version: str, etcd: str, rejects: dict[str, str] | None = None) -> None:
+    """Add a bundle. `rejects` maps a binary to a shell pattern of the arguments with which it fails."""
+    directory = bundle(running.world.directory / f"{version}-{etcd}", version, etcd=etcd)
+    manifest = json.loads((directory / "manifest.json").read_text())
+    manifest["artifacts"] = [
+        each for each in manifest["artifacts"] if each["kind"] != "binary" or each["name"] not in (rejects or {})
+    ]
+    for name, pattern in (rejects or {}).items():
+        script = f'#!/bin/sh\ncase "$*" in {pattern}) exit 1;; esac # {name}\n'.encode()
+        (directory / name).write_bytes(script)
+        line = {"sha256": hashlib.sha256(script).hexdigest(), "size": len(script)}
+        manifest["artifacts"].append({"kind": "binary", "name": name, "file": name, **line})
+    (directory / "manifest.json").write_text(json.dumps(manifest))
+    running.world.coordinator.bundles.add(directory)
+
+
+def spec(running: Running, name: str = "cp-1") -> NodeSpec:
+    return running.world.coordinator.publisher.spec(name).running
+
+
+def etcd_of(spec: NodeSpec) -> str:
+    """Return the version of the bundle whose etcd runs."""
+    return next(each.ref for each in spec.running.artifacts if each.name == "etcd" and each.ref).rpartition(":")[2]
+
+
+def case(name: str) -> Cluster:
+    return loader.parse((DATA / f"{name}.cluster.yaml").read_bytes(), name)[0].cluster()
+
+
+async def planned(running: Running, kind: str, request: document.Document) -> Plan:
+    async with running.world.control() as stub:
+        answer = await stub.StartPlan(control_pb2.StartPlanRequest(kind=kind, arguments=document.encode(request)))
+    return document.decode(answer.plan, Plan, "plan")
+
+
+async def finish(running: Running, plan: Plan) -> None:
+    for each in plan.operations:
+        state = await running.end(each.id)
+        assert state.status == "succeeded", state.error
+
+
+async def refusal(running: Running, request: Any, kind: str = "upgrade") -> str:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await running.start(kind, request, dry_run=True)
+    error = identity.as_error(raised.value)
+    assert isinstance(error, Refused)
+    return error.message
+
+
+async def test_gate_that_only_the_binary_misses_is_named_and_omitted(running: Running) -> None:
+    add(running, NEW, "3.6.13", {"kube-apiserver": "*ImageVolume=*"})
+    flags = {"kube-apiserver": ComponentSettings(extra_args={"feature-gates": "ImageVolume=true,WatchList=true"})}
+    gates = {"featureGates": {"ImageVolume": True}}
+    await cluster(running, (ENTRIES[0], ENTRIES[3]), components=flags, kubelet=gates, kube_proxy=gates)
+    state = await upgrade(running, options(("cp-1", "w-1")))
+    (warning,) = (each for each in state.warnings if "ImageVolume" in each)
+    assert state.status == "succeeded"
+    assert all(name in warning for name in ("kube-apiserver", "kubelet", "kube-proxy"))
+    assert spec(running).cluster.component("kube-apiserver").flag("feature-gates") == "WatchList=true"
+    maps = {each["metadata"]["name"]: each for each in running.fakes.kubernetes.objects if each["kind"] == "ConfigMap"}
+    assert "ImageVolume" not in str((maps["kube-proxy"], maps["kubelet-config"]))
+    for each in (one.running.cluster for one in running.world.host_named("w-1").specs):
+        assert (each.kubelet == gates) == (each.kubernetes_version == OLD)
+
+
+@pytest.mark.parametrize(
+    ("component", "flag", "value", "pattern", "named"),
+    [
+        ("etcd", "max-wals", "7", "*--max-wals=*", "--max-wals"),
+        ("kubelet", "max-pods", "7", "*--max-pods=*", "--max-pods"),
+        ("kube-scheduler", "feature-gates", "WatchList=false", "*WatchList=false*", "WatchList=false"),
+    ],
+)
+async def test_what_a_new_binary_rejects_is_refused(
+    running: Running, component: str, flag: str, value: str, pattern: str, named: str
+) -> None:
+    add(running, NEW, "3.6.14", {component: pattern})
+    harmless = {"log-level": "info"} if component == "etcd" else {"v": "2"}
+    await cluster(running, ONE, components={component: ComponentSettings(extra_args={flag: value, **harmless})})
+    message = await refusal(running, options(("cp-1",)))
+    assert (named in message, "--v" in message, "--log-level" in message) == (True, False, False)
+
+
+async def test_the_reported_gate_and_etcd_flag_need_no_binary(running: Running) -> None:
+    add(running, OLD, "3.5.26")
+    await cluster(running, ONE, components=case("removed-etcd-flag").components)
+    assert "--enable-v2" in await refusal(running, options(("cp-1",)))
+    assert len(unknown(case("removed-gate"), "v1.35.0")) == 2
+    assert unknown(case("removed-gate"), "v1.34.3") == []
+
+
+@pytest.mark.parametrize(("old", "needed", "new"), [("3.5.16", "3.5.26", "3.6.5"), ("3.6.8", "3.6.11", "3.7.0")])
+async def test_upgrade_takes_the_etcd_step_from_the_bundle_that_its_refusal_asks_for(
+    running: Running, old: str, needed: str, new: str
+) -> None:
+    add(running, OLD, old)
+    add(running, NEW, new)
+    await cluster(running, ONE)
+    with pytest.raises(Refused) as refused:
+        multi_minor.plan(options(("cp-1",)), running.world.coordinator)
+    words = shlex.split(refused.value.hint.split("`")[1])
+    assert (words[:3], words[4:6]) == (["kfctl", "bundle", "create"], ["--etcd", needed])
+    assert not running.world.coordinator.bundles.has(words[3])
+    add(running, words[3], needed)
+    plan = await planned(running, "multi-minor-upgrade", options(("cp-1",)))
+    assert [each.kind for each in plan.operations] == ["upgrade-component", "upgrade"]
+    assert [(needed in line, "cannot" in line) for line in plan.differences] == [(True, False), (True, True)]
+    await finish(running, plan)
+    ran = (etcd_of(each) for each in running.world.host_named("cp-1").specs if each.stage == "node")
+    assert [*dict.fromkeys(ran)] == [OLD, words[3], NEW]
+    assert len(SNAPSHOT_TABLE.all(running.world.coordinator.records)) == 2
+
+
+async def test_etcd_steps_are_checked_together_and_skip_an_external_etcd(running: Running) -> None:
+    for version, etcd in ((OLD, "3.4.23"), ("v1.35.8", "3.5.26"), (STEP, "3.6.11"), (NEW, "3.7.0")):
+        add(running, version, etcd)
+    await cluster(running, ONE)
+    coordinator, wanted = running.world.coordinator, options(("cp-1",))
+    steps: Any = multi_minor.plan(wanted, coordinator).operations
+    assert [each.version for _, each in steps] == ["v1.35.8", STEP, NEW]
+    settings = coordinator.records.require_cluster().cluster
+    flags = {"etcd": ComponentSettings(extra_args={"experimental-compaction-batch-limit": "1"})}
+    with pytest.raises(Refused, match=r"3\.7\.0"):
+        multi_minor.plan(wanted, coordinator, replace(settings, components=flags))
+    coordinator.publisher.update_cluster(cluster=replace(settings, external_etcd=("https://192.0.2.99:2379",)))
+    external = multi_minor.plan(wanted, coordinator)
+    assert ([kind for kind, _ in external.operations], external.differences) == (["upgrade"], ())
+
+
+async def with_exiting_etcd(
+    running: Running, monkeypatch: pytest.MonkeyPatch, hosts: tuple[HostEntry, ...], data: str = ""
+) -> None:
+    """Start a cluster on whose last host the new etcd exits with the flags BAD, and reports `data` as its version."""
+    add(running, OLD, "3.5.26")
+    await cluster(running, hosts, components=BAD)
+    name, etcd = hosts[-1].name, running.fakes.etcd
+    url = f"https://{running.world.coordinator.records.require_host(name).address}:2379"
+
+    def exits(spec: NodeSpec) -> bool:
+        return etcd_of(spec) == NEW and spec.cluster.component("etcd").flag("log-level") == "bad"
+
+    crash = crashing("etcd", exits)
+
+    def fault(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+        found = crash(spec, status).conditions
+        return replace(status, conditions=tuple(replace(each, data_version=data) for each in found))
+
+    def failing(usual: Callable[..., Any], affected: Callable[..., bool]) -> Callable[..., Any]:
+        async def call(*arguments: Any, **named: Any) -> Any:
+            if affected(*arguments) and exits(spec(running, name)):
+                raise Unavailable("connection refused")
+            return await usual(*arguments, **named)
+
+        return call
+
+    async def ready(self: FakeKubernetes) -> tuple[bool, str]:
+        return not (self.hosts == (name,) and exits(spec(running, name))), "no etcd"
+
+    running.world.host_named(name).fault = fault
+    monkeypatch.setattr(etcd, "members", failing(etcd.members, lambda: len(hosts) == 1))
+    monkeypatch.setattr(etcd, "status", failing(etcd.status, lambda endpoint: endpoint == url))
+    monkeypatch.setattr(FakeKubernetes, "ready", ready)
+    for method in ("get", "list", "apply", "patch_node"):
+        monkeypatch.setattr(
+            FakeKubernetes, method, failing(getattr(FakeKubernetes, method), lambda *_: len(hosts) == 1)
+        )
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("repair", ["rollback", "apply"])
+async def test_new_etcd_that_exits_is_repaired_without_it(
+    running: Running, monkeypatch: pytest.MonkeyPatch, count: int, repair: str
+) -> None:
+    await with_exiting_etcd(running, monkeypatch, ENTRIES[:count])
+    names = PLANES[:count]
+    assert (await upgrade(running, options(names))).status == "paused"
+    assert {etcd_of(spec(running, name)) for name in names} == {NEW}
+    if repair == "rollback":
+        assert (await upgrade(running, options(names, version=OLD, rollback=True))).status == "succeeded"
+    else:
+        file = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "kubernetesVersion": NEW}
+        content = yaml.safe_dump({**file, "components": {"etcd": {"extraArgs": {"log-level": "info"}}}}).encode()
+        await finish(running, await planned(running, "apply", ApplyArguments("cluster.yaml", content, gate=QUICK)))
+    assert {etcd_of(spec(running, name)) for name in names} == {OLD if repair == "rollback" else NEW}
+
+
+async def test_host_whose_data_is_unchanged_is_reverted(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await with_exiting_etcd(running, monkeypatch, ONE, data="3.5.0")
+    assert (await upgrade(running, options(("cp-1",)))).status == "paused"
+    assert etcd_of(spec(running)) == OLD
+
+
+async def test_converted_data_is_not_rolled_back(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await with_exiting_etcd(running, monkeypatch, ONE, data="3.6.0")
+    assert (await upgrade(running, options(("cp-1",)))).status == "paused"
+    assert etcd_of(spec(running)) == NEW
+    assert "3.5.26" in await refusal(running, options(("cp-1",), version=OLD, rollback=True))
+
+
+async def test_upgrade_of_only_etcd_can_return_too(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await with_exiting_etcd(running, monkeypatch, ONE)
+    for version, status in ((NEW, "paused"), (OLD, "succeeded")):
+        started = await running.start(
+            "upgrade-component", ComponentUpgradeArguments(version, gate=QUICK, component="etcd")
+        )
+        assert (await running.end(started.id)).status == status
+    assert etcd_of(spec(running)) == OLD
+
+
+async def two_of_three_upgraded(running: Running) -> None:
+    add(running, OLD, "3.5.26")
+    await cluster(running, ENTRIES[:3])
+    publisher = running.world.coordinator.publisher
+    publisher.update_cluster(upgrade=UpgradeRecord(OLD, NEW, PLANES))
+    for name in PLANES:
+        state = NodeUpgradeState(NEW) if name == "cp-3" else NodeUpgradeState(NEW, "node", done=True)
+        publisher.update_host(name, version=OLD, node_upgrade=state)
+    await running.world.delivered()
+
+
+async def test_replacement_joins_at_the_version_of_the_survivors(running: Running) -> None:
+    await two_of_three_upgraded(running)
+    await running.world.host_named("cp-3").stop()
+    assert (
+        await running.end((await running.start("reset", ResetArguments("cp-3", force=True))).id)
+    ).status == "succeeded"
+    host, id = await running.join("cp-4", "control-plane")
+    assert (await running.end(id)).status == "succeeded"
+    assert {(each.cluster.kubernetes_version, etcd_of(each)) for each in host.specs} == {(NEW, NEW)}
+    assert (await upgrade(running, options(("cp-1", "cp-2", "cp-4")))).status == "succeeded"
+    assert not any(each.version or each.node_upgrade for each in running.world.coordinator.records.hosts())
+
+
+async def test_rebuilt_member_gets_the_etcd_of_the_others(running: Running) -> None:
+    await two_of_three_upgraded(running)
+    coordinator = running.world.coordinator
+    coordinator.publisher.update_host("cp-3", etcd=None)
+    await running.fakes.etcd.remove(3)
+    await JoinEtcd("cp-3").run(coordinator)
+    assert (spec(running, "cp-3").cluster.kubernetes_version, etcd_of(spec(running, "cp-3"))) == (OLD, NEW)
+    assert "3.5.26" in await refusal(running, options(PLANES, version=OLD, rollback=True))
+
+
+@pytest.mark.parametrize("listed", [{"name": "", "client_urls": ()}, {"client_urls": ("https://192.0.2.99:2379",)}])
+async def test_member_is_asked_at_its_host_and_a_differing_list_is_a_finding(
+    running: Running, monkeypatch: pytest.MonkeyPatch, listed: dict[str, Any]
+) -> None:
+    await cluster(running, ENTRIES[:3])
+    coordinator, etcd, own_view = running.world.coordinator, running.fakes.etcd, FakeEtcd()
+    assert await member_lists.check(coordinator) == []
+    own_view.members_ = dict(etcd.members_)
+    etcd.members_[3] = dataclasses.replace(etcd.members_[3], **listed)
+    etcd.sick.add("https://192.0.2.99:2379")
+    monkeypatch.setattr(coordinator, "etcd", lambda *hosts: own_view if [h.name for h in hosts] == ["cp-3"] else etcd)
+    assert await host_health.etcd_blocker(coordinator, "cp-3") == ""
+    assert (await upgrade(running, options(PLANES))).status == "succeeded"
+    (problem,) = await EtcdRepair().findings(coordinator, PLANES)
+    assert (problem.reason, problem.hosts) == (Reason.ETCD_MEMBERS_DIFFER, ("cp-3",))
+    assert [each.arguments for each in problem.fixes] == [("kfctl", "restart", "etcd", "--host", "cp-3")]
+
+
+async def test_lists_are_compared_with_each_other_and_with_the_hosts(running: Running) -> None:
+    await cluster(running, ENTRIES[:3])
+    hosts, members = running.world.coordinator.hosts.control_planes(), await running.fakes.etcd.members()
+    stray = Member(0xAB, "old", ("https://192.0.2.99:2380",), (), False)
+
+    def fixes(*lists: tuple[Member, ...]) -> list[list[tuple[tuple[str, ...], bool]]]:
+        found = member_lists.differences(hosts, dict(zip(PLANES, lists, strict=True)))
+        return [[(fix.arguments[-3:], fix.destructive) for fix in each.fixes] for each in found]
+
+    restart, rebuild = (("etcd", "--host", "cp-2"), False), (("rebuild", "cp-2", "--force"), True)
+    assert fixes(members, (*members, stray), members) == [[restart, rebuild]]
+    assert fixes(*[(*members, stray)] * 3) == [[(("member", "remove", "ab"), True)]]
+    assert fixes(*[members[:2]] * 3) == [[(("etcd", "rebuild", "cp-3"), True)]]
