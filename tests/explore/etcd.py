@@ -62,7 +62,9 @@ class Member:
         if self not in self.raft.members:
             return '{"level":"warn","msg":"server error","error":"the member has been permanently removed from the cluster"}'
         if self.raft.version and not 0 <= minor(version) - self.raft.version <= 1:
-            return '{"level":"panic","msg":"invalid downgrade; server version is lower than determined cluster version"}'
+            return (
+                '{"level":"panic","msg":"invalid downgrade; server version is lower than determined cluster version"}'
+            )
         self.name, self.version, self.stale = name, version, None
         self.raft.elect()
         return ""

@@ -121,7 +121,9 @@ class Api:
     def register(self, name: str) -> None:
         if self.get("nodes", name) is None:
             labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}
-            self.put("nodes", {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}, "spec": {}})
+            self.put(
+                "nodes", {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}, "spec": {}}
+            )
 
     def reconcile(self) -> None:
         """Bring everything to the state that the controllers and kubelets would reach in a few seconds."""
@@ -164,11 +166,20 @@ class Api:
         if (node and not self.get("nodes", node)) or (not _is_live(pod) and (not node or silent_s is None)):
             self.remove("pods", metadata["name"], metadata["namespace"])
         elif not node:
-            refusal = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "no node is free"}
+            refusal = {
+                "type": "PodScheduled",
+                "status": "False",
+                "reason": "Unschedulable",
+                "message": "no node is free",
+            }
             self.put("pods", {**pod, "status": {"phase": "Pending", "conditions": [refusal]}})
         elif silent_s is None:
             address = f"10.244.0.{zlib.crc32(metadata['name'].encode()) % 250 + 2}"
-            status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}], "podIPs": [{"ip": address}]}
+            status = {
+                "phase": "Running",
+                "conditions": [{"type": "Ready", "status": "True"}],
+                "podIPs": [{"ip": address}],
+            }
             self.put("pods", {**pod, "spec": {**pod["spec"], "nodeName": node}, "status": status})
         elif silent_s >= EVICTED_S and _owner(pod) != "DaemonSet" and not is_ready(pod):
             self._terminate(pod)
@@ -229,7 +240,13 @@ class Api:
         self.put(resource, {**workload, "status": {**status, "observedGeneration": metadata["generation"]}})
 
 
-_DAEMON_STATUS = ("desiredNumberScheduled", "updatedNumberScheduled", "numberReady", "numberAvailable", "numberUnavailable")
+_DAEMON_STATUS = (
+    "desiredNumberScheduled",
+    "updatedNumberScheduled",
+    "numberReady",
+    "numberAvailable",
+    "numberUnavailable",
+)
 _DEPLOYMENT_STATUS = ("replicas", "updatedReplicas", "readyReplicas", "availableReplicas", "unavailableReplicas")
 
 

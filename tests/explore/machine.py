@@ -129,11 +129,15 @@ class Explorer(RuleBasedStateMachine):
 
     def _commands(self) -> list[str]:
         """Return the commands whose operations are unfinished."""
-        found = ["pause-host"] * any(self.simulation.coordinator.hosts.is_paused(h.name) for h in self.simulation.members)
+        found = ["pause-host"] * any(
+            self.simulation.coordinator.hosts.is_paused(h.name) for h in self.simulation.members
+        )
         for record in self.simulation.coordinator.records.operations():
             state = record.state
             if state.status != "succeeded":
-                found.append("rollback" if record.arguments.get("rollback") else _RULE_OF_KIND.get(state.kind, state.kind))
+                found.append(
+                    "rollback" if record.arguments.get("rollback") else _RULE_OF_KIND.get(state.kind, state.kind)
+                )
                 found += {"paused": ["pause"], "aborted": ["abort"]}.get(state.status, [])
         return [each for each in found if each in COMMANDS]
 
@@ -143,7 +147,9 @@ class Explorer(RuleBasedStateMachine):
     def _dispensable(self) -> list[Host]:
         """Return the hosts without which one control-plane host remains. The coordinator's own loss is not explored."""
         hosts, removable = self.simulation.members, self.simulation.promises.removable
-        planes = [each for each in hosts if each.member and each.member.name and not each.lost and each.name not in removable]
+        planes = [
+            each for each in hosts if each.member and each.member.name and not each.lost and each.name not in removable
+        ]
         return [each for each in hosts if planes != [each]]
 
     def _operation(self, *statuses: str) -> str:
@@ -163,7 +169,13 @@ class Explorer(RuleBasedStateMachine):
         version = record.upgrade.new if record.upgrade and not record.upgrade.done else next(newer, max(RELEASES))
         self.step("upgrade", f"kfctl upgrade apply {version}{flags}", pace)
 
-    @rule(flags=_ROLLOUT_FLAGS, first=_PACES, host=_HOSTS, fault=st.sampled_from(("die", "lose", "corrupt", "abort")), pace=_PACES)
+    @rule(
+        flags=_ROLLOUT_FLAGS,
+        first=_PACES,
+        host=_HOSTS,
+        fault=st.sampled_from(("die", "lose", "corrupt", "abort")),
+        pace=_PACES,
+    )
     def interrupted_upgrade(self, flags: str, first: str, host: int, fault: str, pace: str) -> None:
         """Half-upgraded clusters have the most states, so make them more likely."""
         self.upgrade(flags, first)
@@ -243,7 +255,9 @@ class Explorer(RuleBasedStateMachine):
         name = self._among([each for each in self._dispensable() if not each.lost], host)
         self.step("lose", name and f"lose {name}", pace)
 
-    @rule(component=st.sampled_from(COMPONENTS), host=_HOSTS, fault=st.sampled_from(("break", "break-new")), pace=_PACES)
+    @rule(
+        component=st.sampled_from(COMPONENTS), host=_HOSTS, fault=st.sampled_from(("break", "break-new")), pace=_PACES
+    )
     def fail_to_start(self, component: str, host: int, fault: str, pace: str) -> None:
         name = self._among([each for each in self.simulation.members if component in each.running], host)
         self.step(fault, name and f"{fault} {component} {name}", pace)
@@ -279,7 +293,9 @@ class Explorer(RuleBasedStateMachine):
         self.tally.rules.update(self.rules)
         self.tally.pairs.update(self.pairs)
         if self.violation:
-            found = Found(self.tally.sequences, self.control_planes, self.lines, self.violation.kind, str(self.violation))
+            found = Found(
+                self.tally.sequences, self.control_planes, self.lines, self.violation.kind, str(self.violation)
+            )
             self.tally.found.append(found)
             print(describe(found), flush=True)
         elif self.tally.sequences % 100 == 0:
@@ -338,7 +354,9 @@ def main() -> int:
     share = -(-options.sequences // options.jobs)
     with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
         seeds = (options.seed * 1000 + each for each in range(options.jobs))
-        tallies = [job.result() for job in [pool.submit(_job, share, s, options.failures, options.shorten) for s in seeds]]
+        tallies = [
+            job.result() for job in [pool.submit(_job, share, s, options.failures, options.shorten) for s in seeds]
+        ]
     found = [each for tally in tallies for each in tally.found]
     rules, pairs = (sum((getattr(each, name) for each in tallies), Counter[str]()) for name in ("rules", "pairs"))
     result = {

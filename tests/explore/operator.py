@@ -77,7 +77,9 @@ class Operator:
             for each in intact
             if each.member and each.spec and each.spec.etcd
         )
-        return not can_recover and not ("--snapshot" in fix.arguments and intact and not self.simulation.promises.may_lose_data)
+        return not can_recover and not (
+            "--snapshot" in fix.arguments and intact and not self.simulation.promises.may_lose_data
+        )
 
     def _try(self, finding: Problem, fix: Fix) -> bool:
         """Follow a fix, and return whether that has done something."""

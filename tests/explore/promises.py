@@ -49,7 +49,9 @@ class Promises:
         simulation = self._simulation
         for error in simulation.loop.errors:
             found = error.get("exception", error)
-            raise Violation("bug", "".join(traceback.format_exception(found)) if isinstance(found, Exception) else f"{error}")
+            raise Violation(
+                "bug", "".join(traceback.format_exception(found)) if isinstance(found, Exception) else f"{error}"
+            )
         for task in simulation.server._loops:
             if task.done():
                 raise Violation("bug", f"a loop of the coordinator has ended: {task.exception()!r}")
@@ -82,7 +84,9 @@ class Promises:
         for host in enrolled if servers else ():
             kubelet, is_worker = host.running.get(KUBELET), host.applied and not host.applied.is_control_plane
             if kubelet and is_worker and not max(servers) - 3 <= minor(kubelet.release) <= min(servers):
-                self._broken("skew", f"{host.name} runs kubelet {kubelet.release} with API servers of {sorted(servers)}")
+                self._broken(
+                    "skew", f"{host.name} runs kubelet {kubelet.release} with API servers of {sorted(servers)}"
+                )
 
     def before_restart(self, host: Host, spec: NodeSpec, names: Collection[str], new: Mapping[str, Process]) -> None:
         if ETCD in names and not (spec.etcd is None and self.may_lose_data):

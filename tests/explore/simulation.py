@@ -23,7 +23,6 @@ from typing import Any
 from unittest.mock import patch
 
 import click
-import grpc.aio
 import msgspec
 import structlog
 from click.testing import CliRunner, Result
@@ -74,7 +73,7 @@ WEB = {
         "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web"}]}},
     },
 }
-_dump = functools.lru_cache(64)(lambda pickled, dump=kubectl_yaml.dump: dump(pickle.loads(pickled)))  # noqa: S301
+_dump = functools.lru_cache(64)(lambda pickled, dump=kubectl_yaml.dump: dump(pickle.loads(pickled)))
 _SHORTCUTS: dict[str, Any] = {
     # These take most of the time, and decide nothing here.
     "kubefort.config.kubectl_yaml.dump": lambda value: _dump(pickle.dumps(value)),
@@ -264,7 +263,9 @@ class Simulation:
             raise Unavailable(f"request to {url} failed: Connection refused")
         return host
 
-    async def _request(self, tls: None, url: str, method: str, path: str, body: bytes = b"", *_: object) -> http.Response:
+    async def _request(
+        self, tls: None, url: str, method: str, path: str, body: bytes = b"", *_: object
+    ) -> http.Response:
         await asyncio.sleep(0)
         host = self._server(url)
         if path == "/version":
@@ -398,7 +399,9 @@ class Simulation:
         """Return the API over a cluster's data, once its controllers have caught up."""
         api, seen = self._apis.get(raft) or (Api(raft.data), None)
         now = self.loop.now
-        silences = [(now - h.heard >= NOT_READY_S, now - h.heard >= EVICTED_S) for h in self.hosts if h.heard is not None]
+        silences = [
+            (now - h.heard >= NOT_READY_S, now - h.heard >= EVICTED_S) for h in self.hosts if h.heard is not None
+        ]
         if seen != (raft.data.revision - raft.key_writes, self._changes, silences):
             api.kubelets = {each.name: each.kubelet(now) for each in self.hosts}
             for _ in range(3):
@@ -458,7 +461,9 @@ def _next_noon() -> float:
 
 
 @functools.cache
-def _template(control_planes: int, releases: tuple[tuple[str, str], ...]) -> tuple[tempfile.TemporaryDirectory[str], bytes]:
+def _template(
+    control_planes: int, releases: tuple[tuple[str, str], ...]
+) -> tuple[tempfile.TemporaryDirectory[str], bytes]:
     """Bootstrap a cluster with two workers, an application and a snapshot. Return its directory and its state."""
     kept = tempfile.TemporaryDirectory(dir=_IN_MEMORY)
     directory, key, state = Path(kept.name), identity.new_key(), State(_next_noon())
@@ -485,7 +490,9 @@ def _template(control_planes: int, releases: tuple[tuple[str, str], ...]) -> tup
             simulation.join(entry.name, coordinator.tokens.create(entry.role, 0, 1))
         simulation.settle()
         simulation.promises.check()
-        assert [(each.status, each.error) for each in simulation.operations] == [("succeeded", "")], simulation.operations[0].error
+        assert [(each.status, each.error) for each in simulation.operations] == [("succeeded", "")], (
+            simulation.operations[0].error
+        )
         assert simulation.kubernetes is not None
         simulation.kubernetes.put("deployments", WEB)
         authentication = {"name": "extension-apiserver-authentication", "namespace": "kube-system"}
@@ -503,5 +510,5 @@ def cluster(control_planes: int, releases: dict[str, str] = RELEASES) -> Iterato
     template, state = _template(control_planes, (*releases.items(),))
     with tempfile.TemporaryDirectory(dir=_IN_MEMORY) as directory:
         shutil.copytree(template.name, directory, dirs_exist_ok=True)
-        with Simulation(Path(directory), pickle.loads(state), releases) as simulation:  # noqa: S301 - its own bytes
+        with Simulation(Path(directory), pickle.loads(state), releases) as simulation:
             yield simulation

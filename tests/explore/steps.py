@@ -55,15 +55,15 @@ def _take(simulation: Simulation, line: str) -> bool:
             return kfctl(simulation, "apply", "-f", str(file))
         case "join", name, role:
             return join(simulation, name, simulation.kfctl("token", "create", f"--role={role}").stdout)
-        case "block-drain",:
+        case ("block-drain",):
             return (api := simulation.kubernetes) is not None and bool(api.put("poddisruptionbudgets", BUDGET))
-        case "unblock-drain",:
+        case ("unblock-drain",):
             assert (api := simulation.kubernetes) is not None
             api.remove("poddisruptionbudgets", "web", "default")
         case "kubectl", "delete", "node", name:
             if (api := simulation.kubernetes) is not None:
                 api.remove("nodes", name)
-        case "crash-leader",:
+        case ("crash-leader",):
             simulation.crash_coordinator()
         case "days", count:
             for _ in range(4 * int(count)):
@@ -71,7 +71,7 @@ def _take(simulation: Simulation, line: str) -> bool:
                 simulation.promises.check()
         case "phases", count:
             simulation.settle(int(count))
-        case "settle",:
+        case ("settle",):
             simulation.settle()
         case fault, *component, name if any(each.name == name for each in simulation.hosts):
             return _on_host(simulation, fault, "".join(component), name)
@@ -94,7 +94,9 @@ def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> b
             return host.up != was_up
         case "repair":
             host.broken.discard(component)
-            host.bad_releases = {name: each for name, each in host.bad_releases.items() if name != component or name == ETCD}
+            host.bad_releases = {
+                name: each for name, each in host.bad_releases.items() if name != component or name == ETCD
+            }
         case "break-new" if component in host.installed:
             current = host.installed[component].release
             host.bad_releases[component] = {each for each in simulation.etcd_versions if each > current}

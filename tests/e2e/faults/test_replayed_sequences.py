@@ -85,7 +85,9 @@ class Replay:
         self._phases_before = 0
 
     def _json(self, *arguments: str) -> Any:
-        return json.loads(self.operator.first.run("sh", "-c", f"kfctl {shlex.join(arguments)} -o json 2>/dev/null || true"))
+        return json.loads(
+            self.operator.first.run("sh", "-c", f"kfctl {shlex.join(arguments)} -o json 2>/dev/null || true")
+        )
 
     def _operations(self) -> list[Mapping[str, Any]]:
         return sorted(_requested(self._json("operation", "list")), key=lambda each: each["created"])

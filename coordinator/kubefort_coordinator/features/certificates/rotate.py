@@ -13,8 +13,8 @@ from typing import ClassVar
 import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.run_modes import run_modes
-from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model import fixes
+from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import Problem, Reason
 from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments

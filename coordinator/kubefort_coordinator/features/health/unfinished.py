@@ -46,5 +46,9 @@ def _of_host(coordinator: Coordinator, host: HostRecord, stopped: list[Operation
         why = "a restore or a rebuild has stopped it; the API server on this host is stopped too"
         others = any(each.etcd is not None for each in coordinator.hosts.control_planes())
         rebuild = (fixes.kfctl("etcd", "rebuild", name),)
-        return Problem(Reason.ETCD_MEMBER_STOPPED, "the host has no etcd member", why, rebuild, (name,)) if others else None
+        return (
+            Problem(Reason.ETCD_MEMBER_STOPPED, "the host has no etcd member", why, rebuild, (name,))
+            if others
+            else None
+        )
     return None
