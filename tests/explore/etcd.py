@@ -39,7 +39,7 @@ class Member:
     Attributes:
         name: "" until it has started.
         version: The version of its process, or "" if none runs.
-        stale: Its data when it last stopped.
+        stale, data_version: Its data, and the minor of the cluster version, when it last stopped.
     """
 
     raft: Raft
@@ -50,6 +50,7 @@ class Member:
     version: str = ""
     corrupt: bool = False
     stale: Data | None = None
+    data_version: int = 0
 
     @property
     def serves(self) -> bool:
@@ -71,7 +72,7 @@ class Member:
 
     def stop(self) -> None:
         if self.version:
-            self.version, self.stale = "", self.raft.data.copy()
+            self.version, self.stale, self.data_version = "", self.raft.data.copy(), self.raft.version
             self.raft.elect()
 
     async def call(self, method: str, client: Client, request: Any) -> Any:

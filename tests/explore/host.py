@@ -217,8 +217,15 @@ class Agent:
         host, found = self._host, [Condition("containerd", True)]
         for name in host.installed:
             if name in host.logs:  # a supervisor restarts it every few seconds
-                log = host.logs[name]
-                found.append(Condition(name, False, "not running", log=(log,), restarts=int(self._loop.now / 10)))
+                failed = Condition(
+                    name, False, "not running", log=(host.logs[name],), restarts=int(self._loop.now / 10)
+                )
+                is_readable = name == ETCD and host.member and not host.member.corrupt and host.member.data_version
+                found.append(
+                    replace(failed, data_version=f"3.{host.member.data_version}.0")
+                    if is_readable and host.member
+                    else failed
+                )
             elif name not in host.running:
                 found.append(Condition(name, False, "starting"))
             else:
@@ -333,6 +340,7 @@ class Agent:
             assert data is not None
             raft = Raft(snapshots, data.copy())
             raft.data.revision += 10**9 + source.behind
+            raft.last_id = raft.data.revision  # IDs are never reused
             host.member = raft.add(host.peer_url)
 
     def _start(self) -> None:

@@ -68,6 +68,8 @@ class Operator:
         if fix.arguments[1:3] == ("node", "remove"):
             record = self.simulation.coordinator.records.require_host(fix.arguments[3])
             return self.simulation.host(record.name).lost or not record.joined
+        if fix.arguments[:3] == ("kubectl", "delete", "node"):
+            return all(each.name != fix.arguments[3] for each in members)
         holders = [each for each in members if each.member is not None and each.member in each.member.raft.members]
         intact = [each for each in holders if each.member and not each.lost and not each.member.corrupt]
         if fix.arguments[1:3] == ("etcd", "rebuild"):

@@ -4,7 +4,7 @@ The days are those on which a window opens, written as in systemd.time(7). Times
 A window whose end time is not after its start time closes on the next day.
 
 If the clock is changed, a window still lasts from the first time that the clock reaches its start until the first time
-that it reaches its end. So it opens at most once a day, and not at all if the clock skips the whole window.
+that it reaches its end. So it opens once a day. If the clock skips a whole window, that opens right after the change.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ class Window:
         if day.weekday() not in self.days:
             return None
         end = day if self.closes > self.opens else day + timedelta(days=1)
-        opens, closes = _reached(datetime.combine(day, self.opens)), _reached(datetime.combine(end, self.closes))
-        return (opens, closes) if opens < closes else None
+        first, last = datetime.combine(day, self.opens), datetime.combine(end, self.closes)
+        opens, closes = _reached(first), _reached(last)
+        return opens, closes if opens < closes else opens + (last - first).total_seconds()
 
 
 def _reached(local: datetime) -> float:
@@ -66,7 +67,7 @@ def _days(text: str) -> Iterable[int]:
 
 def next_opening(windows: Iterable[Window], now: datetime) -> datetime | None:
     """Return when the next window opens, or None if a window is open or there are no windows."""
-    spans = _spans(windows, now, range(-1, 15))  # two weeks, because the clock can skip a weekly window
+    spans = _spans(windows, now, range(-1, 8))
     first = min((opens for opens, closes in spans if now.timestamp() < closes), default=None)
     return None if first is None or first <= now.timestamp() else datetime.fromtimestamp(first)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import islice
 
 from kubefort.model import fixes
 from kubefort.model.document import Object
@@ -101,7 +102,9 @@ async def check_nodes(
     found += _conditions(conditions)
     if hosts := tuple(name for name, (ready, _) in states.items() if not ready and name not in known):
         message = f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}"
-        detail, todo = one_line(states[hosts[0]][1]), (_describe(hosts[0]),)
+        when = "only if its host was removed, for example before a restore"
+        gone = (fixes.run("kubectl", "delete", "node", argument(each), when=when, destructive=True) for each in hosts)
+        detail, todo = one_line(states[hosts[0]][1]), (_describe(hosts[0]), *islice(gone, fixes.MAX_HOSTS))
         found.append(Problem(Reason.NODE_NOT_READY, message, detail, todo, hosts, "warning"))
     return found + await _check_serving_requests(api, {name for name in states if name not in known})
 

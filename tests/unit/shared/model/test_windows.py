@@ -81,6 +81,8 @@ def at(text: str) -> float:
         ("Sun 02:30-05:00", "03-28 03:00+02", "03-28 05:00+02"),
         ("Sat 22:00-02:30", "03-27 22:00+01", "03-28 03:00+02"),
         ("Sun 01:00-04:00", "03-28 01:00+01", "03-28 04:00+02"),
+        ("Sun 02:00-03:00", "03-28 03:00+02", "03-28 04:00+02"),
+        ("Sun 02:15-02:45", "03-28 03:00+02", "03-28 03:30+02"),
         ("Sun 02:30-05:00", "10-31 02:30+02", "10-31 05:00+01"),
         ("Sat 22:00-02:30", "10-30 22:00+02", "10-31 02:30+02"),
         ("Sun 02:00-03:00", "10-31 02:00+02", "10-31 03:00+01"),
@@ -98,11 +100,3 @@ def test_a_window_opens_once_when_the_clock_changes(text: str, opens: str, close
             assert (since, following) == ((None, start) if moment < start else (start, None))
         else:
             assert (since, (following or 0) > end + 86400) == (None, True)
-
-
-@pytest.mark.parametrize("text", ["Sun 02:00-03:00", "Sun 02:00-02:30"])
-@pytest.mark.usefixtures("berlin")
-def test_a_window_that_the_clock_skips_opens_a_week_later(text: str) -> None:
-    for moment in range(int(at("03-21 04:00+01")), int(at("03-29 00:00+02")), 1800):
-        now = datetime.fromtimestamp(moment)
-        assert (opened([parse(text)], now), next_opening([parse(text)], now)) == (None, datetime(2027, 4, 4, 2))
