@@ -15,10 +15,11 @@ import json
 import os
 import shlex
 import sys
+import textwrap
 import time
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from hypothesis import HealthCheck, Phase, seed, settings
@@ -30,7 +31,7 @@ from tests.explore import steps
 from tests.explore.host import BAD_VALUE, COMPONENTS, ETCD, Host
 from tests.explore.operator import Operator
 from tests.explore.promises import Violation
-from tests.explore.sequence import violation_of
+from tests.explore.sequence import run
 from tests.explore.simulation import RELEASES, cluster
 
 MAX_STEPS, MAX_HOSTS = 20, 7
@@ -59,6 +60,7 @@ class Found:
     lines: list[str]
     kind: str
     message: str
+    report: str
 
 
 @dataclass
@@ -68,7 +70,6 @@ class Tally:
     wanted: int
     failures: int
     seen: set[tuple[object, ...]] = field(default_factory=set)
-    steps: int = 0
     rules: Counter[str] = field(default_factory=Counter)
     pairs: Counter[str] = field(default_factory=Counter)
     found: list[Found] = field(default_factory=list)
@@ -102,7 +103,7 @@ class Explorer(RuleBasedStateMachine):
         if not line or self.left <= 0 or self.violation:
             return
         self.left -= 1
-        faults, commands = self._faults(), self._commands()
+        faults, commands, before = self._faults(), self._commands(), self.simulation.loop.now
         try:
             self.lines.append(line)
             if steps.take(self.simulation, line):
@@ -111,6 +112,8 @@ class Explorer(RuleBasedStateMachine):
                 self.pairs |= {f"{each}+{name}" for each in commands if name in FAULTS}
                 self.lines += [pace] * bool(pace)
                 steps.take(self.simulation, pace or "phases 0")
+            elif self.simulation.loop.now == before:
+                self.lines.pop()
         except Violation as violation:
             self.violation = violation
 
@@ -280,26 +283,26 @@ class Explorer(RuleBasedStateMachine):
         self.step("days", "days 1", "")
 
     def teardown(self) -> None:
+        tally = self.tally
         with self.cleanup:
-            if not self.lines or (key := (self.control_planes, *self.lines)) in self.tally.seen:
+            if not self.lines or (key := (self.control_planes, *self.lines)) in tally.seen:
                 return
+            tally.seen.add(key)
+            tally.rules.update(self.rules)
+            tally.pairs.update(self.pairs)
+            operator = Operator(self.simulation)
             try:
-                if self.violation is None:
-                    Operator(self.simulation).recover()
-            except Violation as violation:
-                self.violation = violation
-        self.tally.seen.add(key)
-        self.tally.steps += sum(self.rules.values())
-        self.tally.rules.update(self.rules)
-        self.tally.pairs.update(self.pairs)
-        if self.violation:
-            found = Found(
-                self.tally.sequences, self.control_planes, self.lines, self.violation.kind, str(self.violation)
-            )
-            self.tally.found.append(found)
-            print(describe(found), flush=True)
-        elif self.tally.sequences % 100 == 0:
-            print(f"{self.tally.sequences} of {self.tally.wanted} sequences in this job", flush=True)
+                if self.violation:
+                    raise self.violation
+                operator.recover()
+            except Violation as error:
+                report = "\n".join(operator.report())
+                tally.found.append(
+                    Found(tally.sequences, self.control_planes, self.lines, error.kind, str(error), report)
+                )
+                print(describe(tally.found[-1]), flush=True)
+        if tally.sequences % 100 == 0:
+            print(f"{tally.sequences} of {tally.wanted} sequences in this job", flush=True)
 
 
 def explore(sequences: int, number: int, *, failures: int = sys.maxsize) -> Tally:
@@ -320,18 +323,20 @@ def explore(sequences: int, number: int, *, failures: int = sys.maxsize) -> Tall
 
 
 def shortened(found: Found) -> Found:
-    """Leave out each step that the failure does not need. Hypothesis would try hundreds of sequences, of a second each."""
-    lines, message = found.lines, found.message
-    for index in reversed(range(len(lines))):
-        shorter = [*lines[:index], *lines[index + 1 :]]
-        if (violation := violation_of(found.control_planes, shorter)) and violation.kind == found.kind:
-            lines, message = shorter, str(violation)
-    return Found(found.number, found.control_planes, lines, found.kind, message)
+    """Leave out each step that the failure does not need. Hypothesis would try hundreds of sequences for that."""
+    for index in reversed(range(len(found.lines))):
+        shorter = [*found.lines[:index], *found.lines[index + 1 :]]
+        try:
+            run(found.control_planes, shorter)
+        except Violation as violation:
+            if str(violation) == found.message:
+                found = replace(found, lines=shorter, report=violation.__notes__[0])
+    return found
 
 
 def describe(found: Found) -> str:
     command = shlex.join(["python", "-m", "tests.explore.sequence", str(found.control_planes), *found.lines])
-    return f"Sequence {found.number}: {found.message}\n  {command}\n"
+    return f"Sequence {found.number}: {found.message}\n{textwrap.indent(found.report, '    ')}\n  {command}\n"
 
 
 def _job(sequences: int, number: int, failures: int, shorten: int) -> Tally:
@@ -361,7 +366,7 @@ def main() -> int:
     rules, pairs = (sum((getattr(each, name) for each in tallies), Counter[str]()) for name in ("rules", "pairs"))
     result = {
         "sequences": sum(each.sequences for each in tallies),
-        "steps": sum(each.steps for each in tallies),
+        "steps": rules.total(),
         "dead_ends": sum(each.kind == "dead end" for each in found),
         "violations": sum(each.kind != "dead end" for each in found),
         "seed": options.seed,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import msgspec
@@ -29,6 +30,7 @@ class Operator:
 
     simulation: Simulation
     log: list[str] = field(default_factory=list)
+    findings: list[Problem] = field(default_factory=list)
     _tried: set[object] = field(default_factory=set)
 
     def recover(self) -> None:
@@ -50,8 +52,7 @@ class Operator:
                 simulation.loop.run_for(3600.0)
                 self._tried.clear()
                 patience = 0
-        said = "; ".join(f"{each.reason}: {each.message} ({each.detail})" for each in findings) or "nothing"
-        raise Violation("dead end", f"doctor says {said}\nin truth: {', '.join(simulation.promises.unhealthy())}")
+        raise Violation("dead end", ", ".join(sorted({each.reason for each in findings})) or "doctor says nothing")
 
     def doctor(self) -> list[Problem]:
         """Return the findings to act on, errors first."""
@@ -60,6 +61,7 @@ class Operator:
             first = next((each for each in finding.fixes if each.kind != "inspect"), None)
             if first and first.destructive and not self._is_lost(first):
                 raise Violation("harmful advice", f"nothing is lost, but {finding.reason} first advises: {first}")
+        self.findings = found
         return sorted((each for each in found if each.reason not in ADVICE), key=lambda each: each.severity != "error")
 
     def _is_lost(self, fix: Fix) -> bool:
@@ -93,7 +95,7 @@ class Operator:
             return False
         self._tried.add(key)
         if not steps.take(self.simulation, line):
-            self.log.append(f"no effect: {line}" + f": {self.simulation.output[-300:]!r}" * (fix.kind == "run"))
+            self.log.append(f"no effect: {line}" + f": {self.simulation.output[-250:]!r}" * (fix.kind == "run"))
             return False
         self.log.append(f"{finding.reason}: {line}")
         if fix.kind != "run" or fix.destructive:
@@ -119,3 +121,12 @@ class Operator:
         api = simulation.kubernetes
         is_blocked = api is not None and api.get("poddisruptionbudgets", "web", "default") is not None
         return "unblock-drain" if is_blocked and any(each.partition("-")[0] == "web" for each in words) else ""
+
+    def report(self) -> Iterator[str]:
+        """Yield what a person needs to understand a failure."""
+        yield from self.log
+        for each in (each for each in self.findings if each.reason not in ADVICE):
+            yield f"doctor says {each.reason} {each.host}: {each.message} ({each.detail})"
+        for state in (each for each in self.simulation.operations if each.status != "succeeded"):
+            yield f"{state.id} is {state.status}: {state.error or [p.waiting_for for p in state.phases if p.waiting_for]}"
+        yield f"in truth: {', '.join(self.simulation.promises.unhealthy())}"

@@ -11,32 +11,19 @@ from tests.explore.promises import Violation
 from tests.explore.simulation import cluster
 
 
-def run(control_planes: int, lines: Sequence[str], log: list[str] | None = None) -> list[str]:
-    """Return what the operator did, which is also appended to `log`. Raises Violation."""
-    log = [] if log is None else log
+def run(control_planes: int, lines: Sequence[str]) -> list[str]:
+    """Return what the operator did. Raises Violation, with a note that says how it came about."""
     with cluster(control_planes) as simulation:
+        operator = Operator(simulation)
         try:
             for line in lines:
                 steps.take(simulation, line)
-            Operator(simulation, log).recover()
-        except Violation:
-            for each in simulation.operations:
-                waits = [phase.waiting_for for phase in each.phases if phase.waiting_for]
-                log += [f"{each.id} is {each.status}: {each.error or waits}"] * (each.status != "succeeded")
+            operator.recover()
+        except Violation as violation:
+            violation.add_note("\n".join(operator.report()))
             raise
-    return log
-
-
-def violation_of(control_planes: int, lines: Sequence[str], log: list[str] | None = None) -> Violation | None:
-    try:
-        run(control_planes, lines, log)
-    except Violation as violation:
-        return violation
-    return None
+    return operator.log
 
 
 if __name__ == "__main__":
-    said: list[str] = []
-    result = violation_of(int(sys.argv[1]), sys.argv[2:], said)
-    print(*said, result or "healthy", sep="\n")
-    sys.exit(result is not None)
+    print(*run(int(sys.argv[1]), sys.argv[2:]), "The cluster is healthy.", sep="\n")

@@ -205,6 +205,7 @@ class Simulation:
             for task in [each for each in self.loop.tasks if each not in agents]:
                 task.cancel()
             self.loop.run_for(0.0)
+        self.coordinator.audit.flush()  # its timer cannot be cancelled
         self.coordinator.close()
         self.start_coordinator()
 
