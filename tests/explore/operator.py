@@ -35,23 +35,22 @@ class Operator:
 
     def recover(self) -> None:
         """Raise Violation unless the fixes lead to a healthy cluster, and keep the promises on the way."""
-        simulation, patience = self.simulation, 2
+        simulation, has_waited = self.simulation, False
         for _ in range(MAX_FIXES):
             steps.take(simulation, "settle")
             findings = self.doctor()
             if not findings and not any(simulation.promises.unhealthy()):
                 return
-            if not findings and simulation.is_busy and patience:  # it may wait for its maintenance window
+            if not findings and simulation.is_busy:  # it may wait for its maintenance window
                 self.log.append("waits until the operations have ended")
                 simulation.loop.run_for(86400.0, lambda: not simulation.is_busy)
-                patience -= 1
             elif not any(self._try(finding, fix) for finding in findings for fix in finding.fixes):
-                if not patience:
+                if has_waited:
                     break
                 self.log.append("waits for an hour, and starts again")
                 simulation.loop.run_for(3600.0)
                 self._tried.clear()
-                patience = 0
+                has_waited = True
         raise Violation("dead end", ", ".join(sorted({each.reason for each in findings})) or "doctor says nothing")
 
     def doctor(self) -> list[Problem]:

@@ -24,11 +24,12 @@ FLEET_CA_WARNING_S = 365 * 86400.0
 LATE_SNAPSHOT_S = 2 * 3600.0
 """The grace period for a scheduled snapshot. A failed snapshot is retried after an hour."""
 
+_AWAY = (*DOWN, Reason.AGENT_DISCONNECTED)
 _RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
 
 
 def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]:
-    """Return all problems: hosts that are down, and then the most general first.
+    """Return all problems: hosts that are down first, and causes before the operations that they stop.
 
     `advice` adds the lasting risks of a cluster that works.
     """
@@ -37,13 +38,13 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
     if any(each.reason == Reason.KEY_ROTATION_UNFINISHED for each in checked):  # it knows which CAs to rotate
         of_hosts = [each for each in of_hosts if each.reason != Reason.CA_ROTATION_UNFINISHED]
     found = (
-        *(each for each in of_hosts if each.reason in DOWN),
+        *(each for each in of_hosts if each.reason in _AWAY),
         *_coordinator(overview),
         *_etcd_data(overview),
-        *operations.problems(overview),
-        *(each for each in of_hosts if each.reason not in DOWN),
+        *(each for each in of_hosts if each.reason not in _AWAY),
         *_quorum(overview),
         *checked,
+        *operations.problems(overview),  # after what may have stopped them
         *overview.service_problems,
         *_pending_csrs(overview),
         *vip.problems(overview),

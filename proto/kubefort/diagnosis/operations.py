@@ -10,6 +10,7 @@ from kubefort.model.fixes import Fix
 from kubefort.model.health import Problem, Reason
 from kubefort.model.operation import OperationState
 from kubefort.model.overview import Overview
+from kubefort.model.phases import GATE
 from kubefort.model.reboot import suspends_schedule
 from kubefort.model.text import duration
 
@@ -63,9 +64,16 @@ def _ways_on(stopped: OperationState, overview: Overview) -> tuple[Fix, ...]:
         return (abort, *hint, *_resume(stopped))
     if stopped.kind == "upgrade" and overview.upgrading_to:
         finish, *other = _end_upgrade(overview)
-        return (*(_resume(stopped) or (finish,)), *hint, *other, abort)
+        return (*(_resume(stopped) or (finish,)), *hint, *other, *_without_pods(stopped, finish), abort)
     again = fixes.by_hand("run the command that started it again; this operation can no longer be resumed")
     return (*_resume(stopped), *hint, abort) if stopped.resumable else (abort, again)
+
+
+def _without_pods(stopped: OperationState, finish: Fix) -> tuple[Fix, ...]:
+    """Return how to pass a gate that waits for pods which cannot return, for example because their hosts are gone."""
+    if not any((each.name, each.status) == (GATE, "failed") for each in stopped.phases):
+        return ()
+    return (fixes.run(*finish.arguments, "--ignore-gates=pods", when="if it waits for pods that cannot run any more"),)
 
 
 def _resume(stopped: OperationState) -> tuple[Fix, ...]:

@@ -81,6 +81,9 @@ def differences(hosts: Sequence[HostRecord], lists: Lists) -> Iterator[Problem]:
         if not seen:
             rebuild = fixes.kfctl("etcd", "rebuild", host.name, destructive=True)
             yield _problem(f"etcd does not list the member on {host.name}", host.name, rebuild)
+        elif host.joined and all(own.is_learner for own in seen.values()):  # no other member can be added meanwhile
+            promote = fixes.kfctl("etcd", "rebuild", host.name, "--force", when="promotes it, and keeps its data")
+            yield _problem(f"the etcd member on {host.name} is still a learner", host.name, promote)
         elif lacking or len({*seen.values()}) > 1:  # a member publishes its name and client URLs when it starts
             what = f"without a client URL on {', '.join(lacking)}" if lacking else "with different client URLs"
             yield _problem(f"the etcd member on {host.name} is listed {what}", host.name, _restart(host.name))
