@@ -85,29 +85,26 @@ class Operator:
         )
 
     def _try(self, finding: Problem, fix: Fix) -> bool:
-        """Follow a fix, and return whether that has done something."""
-        key = re.sub(r"-\d+$", "", " ".join(fix.arguments)), fix.host, fix.kind
-        line = self._step_of(finding, fix)
-        if not line or (fix.kind in ("run", "power-on") and key in self._tried):
+        """Follow a fix, after repairing the cause that its finding names. Return whether that has done something."""
+        line, is_repair = self._repair(finding, fix), True
+        if not line and fix.kind == "power-on":
+            line = f"return {fix.host}"
+        elif not line and fix.kind == "run" and fix.arguments[0] in ("kfctl", "kubectl"):
+            line, is_repair = shlex.join(fix.arguments), fix.destructive
+            if fix.destructive and not self._is_lost(fix):
+                return False
+        if not line or (key := re.sub(r"-\d+$", "", line)) in self._tried:
             return False
-        if fix.destructive and not self._is_lost(fix):
-            return False
-        self._tried.add(key)
         if not steps.take(self.simulation, line):
-            self.log.append(f"no effect: {line}" + f": {self.simulation.output[-250:]!r}" * (fix.kind == "run"))
+            self._tried.add(key)
+            self.log.append(f"no effect: {line}" + f": {self.simulation.output[-250:]!r}" * line.startswith("kfctl"))
             return False
         self.log.append(f"{finding.reason}: {line}")
-        if fix.kind != "run" or fix.destructive:
+        if is_repair or finding.reason == Reason.HOST_PAUSED:
             self._tried.clear()
+        elif not line.startswith("kfctl operation abort"):  # it leads to other fixes, each of which may need it again
+            self._tried.add(key)
         return True
-
-    def _step_of(self, finding: Problem, fix: Fix) -> str:
-        """Return the step that follows a fix, or "" if there is none."""
-        if fix.kind == "power-on":
-            return f"return {fix.host}"
-        if fix.kind == "run":
-            return shlex.join(fix.arguments) if fix.arguments[0] in ("kfctl", "kubectl") else ""
-        return self._repair(finding, fix) if fix.kind != "wait" else ""
 
     def _repair(self, finding: Problem, fix: Fix) -> str:
         """Return the repair of what the finding names. A person can do nothing about a fault that it does not name."""
@@ -126,6 +123,6 @@ class Operator:
         yield from self.log
         for each in (each for each in self.findings if each.reason not in ADVICE):
             yield f"doctor says {each.reason} {each.host}: {each.message} ({each.detail})"
-        for state in (each for each in self.simulation.operations if each.status != "succeeded"):
+        for state in (each for each in self.simulation.operations if each.status != "succeeded" and not each.superseded_by):
             yield f"{state.id} is {state.status}: {state.error or [p.waiting_for for p in state.phases if p.waiting_for]}"
         yield f"in truth: {', '.join(self.simulation.promises.unhealthy())}"

@@ -224,7 +224,8 @@ def _details(name: str) -> Fixes:
 def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview: Overview) -> Problem:
     name, now = host.name, overview.time
     if isinstance(evidence, Condition):
-        return unhealthy(name, evidence, host.run_modes.get(evidence.name, ""), now, connected=host.connected)
+        mode, has_quorum = host.run_modes.get(evidence.name, ""), _works(overview, "etcd")
+        return unhealthy(name, evidence, mode, now, connected=host.connected, has_quorum=has_quorum)
     if isinstance(evidence, MissingData):
         return missing_data(name, evidence)
     if isinstance(evidence, Check):
@@ -241,16 +242,16 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
         )
     reason = Reason.HOST_UNREACHABLE if concern == concerns.DISCONNECTED and host.unreachable else concern.reason
     what, why, todo = words
-    if reason in DOWN and _has_api(overview):
+    if reason in DOWN and _works(overview, "kube-apiserver"):  # a removal needs the API
         when = "only if the host can never start again"
         todo = (*todo, fixes.kfctl("node", "remove", name, "--force", "--no-drain", when=when, destructive=True))
     return Problem(reason, what, why, todo, (name,), concern.severity, concern.subject)
 
 
-def _has_api(overview: Overview) -> bool:
-    """Return whether an API server works, without which no host can be removed."""
+def _works(overview: Overview, component: str) -> bool:
+    """Return whether a component of the control plane is healthy on any host."""
     statuses = (each.status for each in overview.control_planes if each.connected and each.status)
-    return any((server := each.condition("kube-apiserver")) is not None and server.ok for each in statuses)
+    return any((found := each.condition(component)) is not None and found.ok for each in statuses)
 
 
 def _check(reason: Reason, check: Check, name: str) -> _Words:

@@ -179,7 +179,9 @@ def unfinished(coordinator: Coordinator) -> Iterator[Problem]:
     key = {"service-account": "sa-key", "encryption": "encryption-key"}.get(keys[0], "ca")
     finish = fixes.kfctl("certs", "rotate", key, *(f"--ca={each}" for each in keys if key == "ca"))
     what, why = f"the rotation of {', '.join(keys)} is not finished", "until it is, no other key can be rotated"
-    yield Problem(Reason.KEY_ROTATION_UNFINISHED, what, why, (finish,), severity="warning")
+    when = "if a workload cannot become ready; pods that you do not restart yourself lose access to the API"
+    without = (fixes.run(*finish.arguments, "--no-restart-workloads", when=when),) if "kubernetes" in keys else ()
+    yield Problem(Reason.KEY_ROTATION_UNFINISHED, what, why, (finish, *without), severity="warning")
 
 
 def warnings(arguments: RotateArguments, coordinator: Coordinator) -> tuple[str, ...]:
