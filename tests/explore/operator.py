@@ -41,16 +41,18 @@ class Operator:
             findings = self.doctor()
             if not findings and not any(simulation.promises.unhealthy()):
                 return
-            if not findings and simulation.is_busy:  # it may wait for its maintenance window
-                self.log.append("waits until the operations have ended")
+            if any(self._try(finding, fix) for finding in findings for fix in finding.fixes):
+                continue
+            if simulation.is_busy and all(each.severity != "error" for each in findings):
+                self.log.append("waits until the operations have ended")  # one may wait for its maintenance window
                 simulation.loop.run_for(86400.0, lambda: not simulation.is_busy)
-            elif not any(self._try(finding, fix) for finding in findings for fix in finding.fixes):
-                if has_waited:
-                    break
+            elif has_waited:
+                break
+            else:
                 self.log.append("waits for an hour, and starts again")
                 simulation.loop.run_for(3600.0)
-                self._tried.clear()
                 has_waited = True
+            self._tried.clear()
         raise Violation("dead end", ", ".join(sorted({each.reason for each in findings})) or "doctor says nothing")
 
     def doctor(self) -> list[Problem]:
@@ -71,6 +73,8 @@ class Operator:
             return self.simulation.host(record.name).lost or not record.joined
         if fix.arguments[:3] == ("kubectl", "delete", "node"):
             return all(each.name != fix.arguments[3] for each in members)
+        if fix.arguments[1] == "accept-data":
+            return self.simulation.promises.may_lose_data
         holders = [each for each in members if each.member is not None and each.member in each.member.raft.members]
         intact = [each for each in holders if each.member and not each.lost and not each.member.corrupt]
         if fix.arguments[1:3] == ("etcd", "rebuild"):
@@ -123,6 +127,8 @@ class Operator:
         yield from self.log
         for each in (each for each in self.findings if each.reason not in ADVICE):
             yield f"doctor says {each.reason} {each.host}: {each.message} ({each.detail})"
-        for state in (each for each in self.simulation.operations if each.status != "succeeded" and not each.superseded_by):
+        for state in (
+            each for each in self.simulation.operations if each.status != "succeeded" and not each.superseded_by
+        ):
             yield f"{state.id} is {state.status}: {state.error or [p.waiting_for for p in state.phases if p.waiting_for]}"
         yield f"in truth: {', '.join(self.simulation.promises.unhealthy())}"

@@ -80,7 +80,7 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
 
 def _etcd_data(overview: Overview) -> Iterator[Problem]:
     if overview.data_problem:
-        why = "no restore explains this; no snapshot is saved or expired, and nothing is scheduled, until you decide"
+        why = "no finished restore explains this; no snapshot is saved or expired, and nothing is scheduled, until you decide"
         todo = [fixes.by_hand("if the right disks still exist, power off the control-plane hosts and reattach them")]
         if newest := newest_snapshot(overview):
             age = f"{duration(max(0.0, overview.time - newest.created))} old"
@@ -148,7 +148,7 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
             fixes.by_hand(f"repair etcd on {first} first (see above); the other members are then rebuilt automatically")
         )
     if members - len(lost) - len(away) < needed:
-        todo += _restore(overview, away, has_survivor=len(lost) < len(reports))
+        todo += _restore(overview, away, [name for name in reports if name not in lost], stopped)
     what = f"etcd has no quorum: {running} of {members} members running, {needed} required"
     if away and not ended:
         what = f"etcd has no quorum among reachable hosts: {running} of {members} members, {needed} required"
@@ -165,14 +165,19 @@ def _has_no_member(status: NodeStatus) -> bool:
     return status.converged and status.condition("kubelet") is not None
 
 
-def _restore(overview: Overview, away: Sequence[str], *, has_survivor: bool) -> Iterator[Fix]:
+def _restore(overview: Overview, away: Sequence[str], survivors: list[str], stopped: list[str]) -> Iterator[Fix]:
+    """A `stopped` member still has its data. After an unfinished restore, only the operator can choose among them."""
+    restores = (each for each in overview.operations if each.kind == "etcd-restore" and not each.superseded_by)
+    is_unfinished = any(each.status != "succeeded" for each in restores)
     command = ("restore", *(("--lost", ",".join(away)) if away else ()))
     only_if = f"only if {', '.join(away)} can never start again; " if away else ""
     if not away:
         yield fixes.inspect("kfctl", "restore", "--dry-run", shows="shows what has survived, and what would be lost")
-    if has_survivor:
+    if survivors and not is_unfinished:
         yield fixes.kfctl(*command, when=f"{only_if}keeps the data of the newest surviving member", destructive=True)
-    elif newest := newest_snapshot(overview):
+    for name in (*survivors, *stopped) if is_unfinished or len(survivors) != 1 else ():
+        yield fixes.kfctl(*command, "--from-host", name, when=f"{only_if}keeps that host's data", destructive=True)
+    if not survivors and (newest := newest_snapshot(overview)):
         when = f"{only_if}loses every later change"
         yield fixes.kfctl(*command, "--snapshot", newest.name, when=when, destructive=True)
 

@@ -44,7 +44,10 @@ class HostQueries:
         """Return whether automatic repairs must wait. Unlike `are_changing`, ignore drains and rollouts that wait."""
         running = (each for each in self._records.operations() if each.state.status == "running" and not each.deferred)
         return not all(
-            self.is_worker_join(each) or each.state.kind == "drain" or only_waits(each.state, self._clock())
+            each.gave_way
+            or self.is_worker_join(each)
+            or each.state.kind == "drain"
+            or only_waits(each.state, self._clock())
             for each in running
         )
 

@@ -22,6 +22,10 @@ def checked_by_phases(arguments: Document, coordinator: Coordinator) -> None:
     """Check nothing before a resume. For an operation whose phases check what is left to do."""
 
 
+def unchanged(arguments: A, coordinator: Coordinator) -> A:
+    return arguments
+
+
 async def _nothing(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
     return ()
 
@@ -77,14 +81,14 @@ class OperationType(Generic[A]):
     repairs: bool = False
     precheck: Callable[[Coordinator], Awaitable[None]] = _ready
     live_check: Callable[[A, Coordinator], Awaitable[bool]] = _needed
-    resolve: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
+    resolve: Callable[[A, Coordinator], A] = unchanged
     satisfied: Callable[[A, Coordinator], bool] = lambda arguments, coordinator: False
     check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     begin: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     resumed_by_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
     check_again: Callable[[A, Coordinator], None] | None = None
     resume_risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
-    replan: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
+    replan: Callable[[A, Coordinator], A] = unchanged
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False

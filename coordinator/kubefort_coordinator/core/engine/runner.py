@@ -21,7 +21,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import Time
-from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
+from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption, unchanged
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records import OperationRecord
@@ -260,14 +260,16 @@ class Runner:
 
     def _holds_up_repair(self, record: OperationRecord, later: list[OperationRecord]) -> bool:
         queued = (each for each in later if each.state.id not in self._tasks and not each.gave_way)
-        return any(self._gives_way(record, each.state.kind) and self._conflict(record, each) for each in queued)
+        ahead = (each for each in queued if self._gives_way(record, each.state.kind) and self._conflict(record, each))
+        kinds = ((self._kinds[each.state.kind], each) for each in ahead)  # a worker may stall its join for a long time
+        return any(kind.repairs or not kind.preemptible(each, self._coordinator) for kind, each in kinds)
 
     def _gives_way(self, running: OperationRecord, kind_name: str) -> bool:
         """Return whether `running` is a rollout that only waits, and an operation of this kind may go first."""
         own, new = self._kinds.get(running.state.kind), self._kinds.get(kind_name)
         if not own or not new or own is new or own.needs.lasts < Time.HOURS or own.needs.yields_to is None:
             return False
-        if new.needs.lasts == Time.HOURS and not new.repairs:
+        if (new.needs.lasts == Time.HOURS and not new.repairs) or (kind_name == "join" and own.replan is unchanged):
             return False
         is_queued = running.gave_way or (running.state.id not in self._tasks and self._ahead(running) is not None)
         return is_queued or only_waits(running.state, self._coordinator.clock())

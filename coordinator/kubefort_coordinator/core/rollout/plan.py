@@ -140,6 +140,15 @@ def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = 
     )
 
 
+def replan(options: A, coordinator: Coordinator) -> A:
+    """Follow joins and removals, for a change of all hosts. One that is left out would change without a gate."""
+    members = dict.fromkeys(host.name for host in coordinator.hosts.members())
+    if not options.hosts or members.keys() == {*options.hosts}:
+        return options
+    skipped, *groups = (tuple(filter(members.__contains__, each)) for each in (options.skipped, *options.groups))
+    return msgspec.structs.replace(options, hosts=(*members,), skipped=skipped, groups=(*filter(None, groups),))
+
+
 def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
     """Put each worker into the first group that has a matching pattern."""
     remaining, found = list(workers), []

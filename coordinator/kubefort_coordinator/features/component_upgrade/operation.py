@@ -194,6 +194,7 @@ OPERATION_TYPE = OperationType(
     resolve=rollout.resolve,
     check=check,
     begin=begin,
+    replan=rollout.replan,
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     ended=ended,
     warnings=warnings,

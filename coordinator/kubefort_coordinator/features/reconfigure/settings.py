@@ -237,6 +237,7 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     check=check,
     begin=begin,
+    replan=rollout.replan,
     warnings=warnings,
     ended=rollout.ended,
 )

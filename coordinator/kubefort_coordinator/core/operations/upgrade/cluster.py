@@ -76,15 +76,6 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
     return (*upgrade, CompleteUpgrade())
 
 
-def replan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeArguments:
-    """Follow joins and removals. A host that is not in the plan would be upgraded without a drain or a gate."""
-    members = dict.fromkeys(host.name for host in coordinator.hosts.members())
-    if not arguments.hosts or members.keys() == {*arguments.hosts}:
-        return arguments
-    skipped, *groups = (tuple(filter(members.__contains__, each)) for each in (arguments.skipped, *arguments.groups))
-    return msgspec.structs.replace(arguments, hosts=(*members,), skipped=skipped, groups=(*filter(None, groups),))
-
-
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
     """Return the record of the upgrade. It continues that of an earlier attempt at the same version."""
     record, order = coordinator.records.require_cluster(), rollout.batches(arguments, coordinator)
@@ -306,7 +297,7 @@ OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
     resolve=rollout.resolve,
     check=check,
     begin=begin,
-    replan=replan,
+    replan=rollout.replan,
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     withdraw=withdraw,
     preempts=preempts,
