@@ -48,6 +48,7 @@ from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.addons.records import AddonRecord
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
 from kubefort_coordinator.features.backups.records import SnapshotRecord
+from kubefort_coordinator.features.backups.snapshots_s3 import Found
 from kubefort_coordinator.features.power.bmc.call import Request as BmcRequest
 from kubefort_coordinator.features.power.outage import BootRecord
 from kubefort_coordinator.features.registry import FEATURES
@@ -113,6 +114,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/backup-receipt": Receipt,
     "files/restore-plan": RestorePlan,
     "files/stored-state": StoredState,
+    "files/downloaded-backup": Found,
     "files/bundle-manifest": Manifest,
     "files/cluster": ClusterFile,
     "files/coordinators": Coordinators,

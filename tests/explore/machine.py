@@ -48,6 +48,9 @@ _CHANGES = (
 )
 _PACES = st.sampled_from(("settle", "phases 3", "phases 8", "phases 14", "phases 22", "phases 32", ""))
 _ROLLOUT_FLAGS = st.sampled_from(("", "", " --drain-timeout=30s", " --on-unreachable=skip", " --window=02:00-05:00"))
+_INTERRUPTIONS = st.sampled_from(
+    ("rollback", "upgrade", "pause", "abort", "resume", "die", "come_back", "lose", "corrupt")
+)
 _HOSTS = st.sampled_from(range(MAX_HOSTS))
 
 
@@ -174,18 +177,18 @@ class Explorer(RuleBasedStateMachine):
 
     @rule(
         flags=_ROLLOUT_FLAGS,
-        first=_PACES,
         host=_HOSTS,
-        fault=st.sampled_from(("die", "lose", "corrupt", "abort")),
         pace=_PACES,
+        later=st.lists(st.tuples(_INTERRUPTIONS, _PACES), min_size=1, max_size=4),
     )
-    def interrupted_upgrade(self, flags: str, first: str, host: int, fault: str, pace: str) -> None:
-        """Half-upgraded clusters have the most states, so make them more likely."""
-        self.upgrade(flags, first)
-        if fault == "abort":
-            self.abort(pace)
-        else:
-            {"die": self.die, "lose": self.lose, "corrupt": self.corrupt}[fault](host, pace)
+    def interrupted_upgrade(self, flags: str, host: int, pace: str, later: list[tuple[str, str]]) -> None:
+        """Make half-upgraded clusters likely, and the rules that need an operation or a fault before them."""
+        self.upgrade(flags, pace)
+        for name, then in later:
+            if name in ("upgrade", "rollback"):
+                getattr(self, name)(flags, then)
+            else:
+                getattr(self, name)(*(() if name in ("pause", "abort", "resume") else (host,)), then)
 
     @rule(flags=_ROLLOUT_FLAGS, pace=_PACES)
     def rollback(self, flags: str, pace: str) -> None:

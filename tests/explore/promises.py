@@ -106,7 +106,7 @@ class Promises:
 
     def before_reset(self, host: Host) -> None:
         if host.name not in self.removable:
-            self._broken("destroyed", f"{host.name} is reset, which nobody has asked for")
+            self._broken("destroyed", f"{host.name} is reset, which the operator has not asked for")
 
     def _keeps_quorum(self, host: Host, what: str) -> None:
         """With fewer than three members, a short outage cannot be avoided."""
@@ -123,7 +123,7 @@ class Promises:
             self._broken("drain", f"{host.name} {what} while it runs {', '.join(pods)}")
 
     def unhealthy(self) -> Iterator[str]:
-        """Yield what separates the cluster from one that nobody needs to look at."""
+        """Yield what separates the cluster from a healthy one."""
         simulation, members = self._simulation, self._simulation.members
         record = simulation.coordinator.records.require_cluster()
         for host in members:

@@ -28,7 +28,7 @@ import structlog
 from click.testing import CliRunner, Result
 from kfctl.api import credentials
 from kfctl.main import cli
-from kubefort.config import flag_trial, kubectl_yaml
+from kubefort.config import flag_probe, kubectl_yaml
 from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.cluster import Cluster, HostEntry, VirtualIP
@@ -158,7 +158,7 @@ class Simulation:
             "grpc.ssl_channel_credentials": lambda ca, key=b"", certificate=b"": certificate,
             "grpc.aio.secure_channel": self._secure_channel,
             "kfctl.actions.doctor.examine_host": nothing,
-            "kubefort.config.flag_trial.judge": lambda *_: flag_trial.Verdict(),
+            "kubefort.config.flag_probe.judge": lambda *_: flag_probe.Verdict(),
             "kubefort_coordinator.features.backups.snapshots.check": verified,
             "kubefort_coordinator.core.daemon.server.Port": rpc.Port,
             "kubefort_coordinator.core.daemon.server.ServerCertificate.credentials": lambda *_, **__: None,

@@ -129,8 +129,7 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
     planes = overview.control_planes
     statuses = {host.name: host.status for host in planes if host.connected and host.status}
     reports = {name: report for name, status in statuses.items() if (report := status.condition("etcd"))}
-    # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
-    if overview.cluster is None or overview.cluster.external_etcd or not all(each.failed for each in reports.values()):
+    if overview.cluster is None or overview.cluster.external_etcd:
         return
     waiting = {name for name, status in statuses.items() if status.missing_data}  # not lost, whatever etcd has logged
     ended = [name for name, each in reports.items() if each.log or name in waiting]
@@ -141,6 +140,9 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
     members = len(planes) - len(stopped)
     running, needed = members - len(ended) - len(away), members // 2 + 1
     if not statuses or running >= needed or (not members and overview.running):
+        return
+    # A healthy member proves that a quorum exists, even if the coordinator cannot reach the other hosts.
+    if members - len(ended) >= needed and not all(each.failed for each in reports.values()):
         return
     todo = [*power_on(away)]
     if members - len(lost) >= needed and (first := ", ".join(name for name in ended if name not in lost)):

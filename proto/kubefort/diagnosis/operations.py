@@ -59,14 +59,14 @@ def _why(stopped: OperationState) -> str:
 def _ways_on(stopped: OperationState, overview: Overview) -> tuple[Fix, ...]:
     """Return the fixes for a failed or paused operation."""
     abort = fixes.kfctl("operation", "abort", stopped.id, when="to leave things as they are")
-    hint = (fixes.by_hand(stopped.hint),) if stopped.hint and stopped.id not in stopped.hint else ()
+    hint = fixes.hinted("\n".join(line for line in stopped.hint.splitlines() if stopped.id not in line))
     if stopped.destructive:
         return (abort, *hint, *_resume(stopped))
     if stopped.kind == "upgrade" and overview.upgrading_to:
         finish, *other = _end_upgrade(overview)
-        return (*(_resume(stopped) or (finish,)), *hint, *other, *_without_pods(stopped, finish), abort)
+        return (*hint, *(_resume(stopped) or (finish,)), *other, *_without_pods(stopped, finish), abort)
     again = fixes.by_hand("run the command that started it again; this operation can no longer be resumed")
-    return (*_resume(stopped), *hint, abort) if stopped.resumable else (abort, again)
+    return (*hint, *_resume(stopped), abort) if stopped.resumable else (abort, again)
 
 
 def _without_pods(stopped: OperationState, finish: Fix) -> tuple[Fix, ...]:

@@ -243,7 +243,10 @@ def test_unreachable_majority_is_reported_as_lost_quorum(healthy: bool, down: in
     off = [msgspec.structs.replace(each, connected=False, unreachable=True) for each in others[:down]]
     hosts = (msgspec.structs.replace(first, status=status), *off, *others[down:])
     found = [each for each in findings(msgspec.structs.replace(overview, hosts=hosts)) if "quorum" in each.message]
-    assert [("cp2, cp3" in each.detail, "restore" in each.command) for each in found] == [(True, False)] * reported
+    harmless_first = [("power-on", (), False)] * 2 + [("run", ("kfctl", "restore", "--lost", "cp2,cp3"), True)]
+    assert [[(fix.kind, fix.arguments, fix.destructive) for fix in each.fixes] for each in found] == [
+        harmless_first
+    ] * reported
 
 
 @pytest.mark.parametrize(("time", "skew"), [(99.0 + 25, ""), (99.0 + 600, "10m ahead of"), (0.5, "98s behind")])

@@ -118,7 +118,7 @@ def test_a_finding_about_a_group_has_fixes_for_more_than_its_examples(example: H
 
 
 def test_the_hint_of_a_failed_operation_is_never_a_command() -> None:
-    failed = operation("failed", hint="run `kfctl operation resume op-1; reboot`")
+    failed = operation("failed", hint="run `kfctl status; reboot`")
     (found,) = findings(overview(host("cp1"), vip=False, operations=(failed,)))
     assert [(each.kind, each.arguments[2:]) for each in found.fixes] == [
         ("by-hand", ()),

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.paths import REPOSITORY
 
-HELPER_DIRECTORIES = {"support", "lab", "tools", "bench", "fuzz"}
+HELPER_DIRECTORIES = {"support", "lab", "tools", "bench", "fuzz", "explore"}
 PRODUCT_PACKAGES = {"kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl"}
 MODULES = sorted(path.relative_to(REPOSITORY) for path in (REPOSITORY / "tests").rglob("*.py"))
 

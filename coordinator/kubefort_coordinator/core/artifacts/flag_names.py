@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 
-from kubefort.config import flag_trial
+from kubefort.config import flag_probe
 from kubefort.config.flag_check import doubts, name_problems
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import Cluster, HostKubelet
@@ -35,14 +35,14 @@ def try_flags(cluster: Cluster, bundles: Bundles, etcd: str, kubelets: Iterable[
 
     `etcd` is the bundle that provides etcd. Call this within `off_loop.run`: it runs the binaries with --version.
     """
-    version, trials = cluster.kubernetes_version, flag_trial.trials(cluster, kubelets)
-    if not trials:
+    version, probes = cluster.kubernetes_version, flag_probe.probes(cluster, kubelets)
+    if not probes:
         return set()
 
     def binary(name: str) -> Path | None:
         return bundles.executable(etcd if name == "etcd" else version, name)
 
-    verdict = off_loop.result((version, etcd, trials), partial(flag_trial.judge, trials, binary))
+    verdict = off_loop.result((version, etcd, probes), partial(flag_probe.judge, probes, binary))
     if verdict.rejected:
         titles = {
             name: f"{name} {bundles.get(etcd).etcd_version if name == 'etcd' else version}" for name in verdict.rejected

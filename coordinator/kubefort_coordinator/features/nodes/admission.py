@@ -120,16 +120,16 @@ async def is_inconclusive(api: KubernetesClient, refusal: Refusal) -> bool:
 
 
 def waits_for_own_share(pod: Object, quotas: Sequence[Object]) -> bool:
-    """Return whether the quotas have no room for a second such pod, but will have once this one is gone."""
+    """Return whether the quotas have no space for a second such pod, but will have once this one is gone."""
     is_full = False
     for quota in quotas:
         status, spec = quota.get("status") or {}, quota.get("spec") or {}
         for resource, limit in (status.get("hard") or {}).items():
-            room = _amount(limit) - _amount((status.get("used") or {}).get(resource))
+            free = _amount(limit) - _amount((status.get("used") or {}).get(resource))
             needed = _share(pod["spec"], resource)
-            if needed and room < 0 and not spec.get("scopes") and not spec.get("scopeSelector"):
+            if needed and free < 0 and not spec.get("scopes") and not spec.get("scopeSelector"):
                 return False
-            is_full |= bool(needed) and needed > room + 1e-9
+            is_full |= bool(needed) and needed > free + 1e-9
     return is_full
 
 

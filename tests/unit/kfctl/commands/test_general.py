@@ -164,7 +164,7 @@ def test_doctor_prints_problem_cause_and_fix(kfctl: Kfctl, fake: FakeCoordinator
         "error: Join w1 failed",
         "  cause  Prepare w1: no space left on w1",
         "  fix    free space on w1",
-        "  fix    kfctl operation resume op-1",
+        "  fix    kfctl operation resume op-1    # after you have fixed the cause",
     ]
 
 

@@ -222,6 +222,7 @@ HOST_VALUES: dict[str, Any] = {
 CLUSTER_VALUES: dict[str, Any] = {
     "cluster": Cluster("v1.36.2", load_balancer="local"),
     "first": "cp2",
+    "removed_gates": {"Gone": 35},
     "core_objects": ("Service kube-system/kube-dns",),
     "expected": (HostEntry("w1", "worker"),),
     "ignored_checks": ("Mem",),

@@ -323,13 +323,13 @@ async def test_member_is_asked_at_its_host_and_a_differing_list_is_a_finding(
 async def test_lists_are_compared_with_each_other_and_with_the_hosts(running: Running) -> None:
     await cluster(running, ENTRIES[:3])
     hosts, members = running.world.coordinator.hosts.control_planes(), await running.fakes.etcd.members()
-    stray = Member(0xAB, "old", ("https://192.0.2.99:2380",), (), False)
+    unknown = Member(0xAB, "old", ("https://192.0.2.99:2380",), (), False)
 
     def fixes(*lists: tuple[Member, ...]) -> list[list[tuple[tuple[str, ...], bool]]]:
         found = member_lists.differences(hosts, dict(zip(PLANES, lists, strict=True)))
         return [[(fix.arguments[-3:], fix.destructive) for fix in each.fixes] for each in found]
 
     restart, rebuild = (("etcd", "--host", "cp-2"), False), (("rebuild", "cp-2", "--force"), True)
-    assert fixes(members, (*members, stray), members) == [[restart, rebuild]]
-    assert fixes(*[(*members, stray)] * 3) == [[(("member", "remove", "ab"), True)]]
+    assert fixes(members, (*members, unknown), members) == [[restart, rebuild]]
+    assert fixes(*[(*members, unknown)] * 3) == [[(("member", "remove", "ab"), True)]]
     assert fixes(*[members[:2]] * 3) == [[(("etcd", "rebuild", "cp-3"), True)]]

@@ -23,7 +23,7 @@ _GATES = "feature-gates"
 
 
 @dataclass(frozen=True)
-class Trial:
+class Probe:
     """The flags of a component and its feature gates (as "Name=true"), and the binary that is asked about them."""
 
     component: str
@@ -40,12 +40,12 @@ class Verdict:
     rejected: dict[str, list[str]] = field(default_factory=dict)
 
 
-def trials(cluster: Cluster, kubelets: Iterable[HostKubelet] = ()) -> tuple[Trial, ...]:
+def probes(cluster: Cluster, kubelets: Iterable[HostKubelet] = ()) -> tuple[Probe, ...]:
     """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags."""
     return tuple(each for each in dict.fromkeys(_trials(cluster, kubelets)) if each.flags or each.gates)
 
 
-def _trials(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Trial]:
+def _trials(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Probe]:
     for name in (*CONTROL_PLANE_COMPONENTS, "kubelet", PROXY):
         if name == "etcd" and cluster.external_etcd:
             continue
@@ -55,14 +55,14 @@ def _trials(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Trial
         flags = tuple(f"--{flag}={value}" for flag, value in pairs)
         gates = () if name == "etcd" else tuple(items(given.get(_GATES)))
         if name in CONTROL_PLANE_COMPONENTS:
-            yield Trial(name, name, flags, gates)
+            yield Probe(name, name, flags, gates)
         else:  # These check their feature gates only when they start. The API server has the same ones.
-            yield Trial(name, name, flags)
+            yield Probe(name, name, flags)
             document = cluster.kubelet if name == "kubelet" else cluster.kube_proxy
-            yield Trial(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
+            yield Probe(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
     for own in kubelets:
         gates = (*_gates_in(cluster.kubelet), *_gates_in(own.fields), *items(own.flags.get(_GATES)))
-        yield Trial("kubelet", "kube-apiserver", gates=gates)
+        yield Probe("kubelet", "kube-apiserver", gates=gates)
 
 
 def _gates_in(document: dict[str, object]) -> list[str]:
@@ -71,39 +71,39 @@ def _gates_in(document: dict[str, object]) -> list[str]:
     return [f"{name}={str(on).lower()}" for name, on in given if on is not None]
 
 
-def judge(wanted: Iterable[Trial], binary: Callable[[str], Path | None]) -> Verdict:
+def judge(wanted: Iterable[Probe], binary: Callable[[str], Path | None]) -> Verdict:
     """Ask the binaries. `binary` returns the path of one, if the bundle has it. Blocks, even in an event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, _judge(wanted, binary)).result()
 
 
-async def _judge(wanted: Iterable[Trial], binary: Callable[[str], Path | None]) -> Verdict:
+async def _judge(wanted: Iterable[Probe], binary: Callable[[str], Path | None]) -> Verdict:
     verdict = Verdict()
-    for trial in wanted:
+    for probe in wanted:
         with contextlib.suppress(CommandFailed, OSError):
-            if (path := binary(trial.binary)) and (rejected := await _rejected(path, trial, verdict.removed_gates)):
-                verdict.rejected.setdefault(trial.component, []).extend(rejected)
+            if (path := binary(probe.binary)) and (rejected := await _rejected(path, probe, verdict.removed_gates)):
+                verdict.rejected.setdefault(probe.component, []).extend(rejected)
     return verdict
 
 
-async def _rejected(path: Path, trial: Trial, removed: set[str]) -> list[str]:
+async def _rejected(path: Path, probe: Probe, removed: set[str]) -> list[str]:
     """Return what the binary rejects, apart from the feature gates that it does not know. Add those to `removed`."""
 
     async def accepts(flags: Sequence[str], *gates: str) -> bool:
         joined = (f"--{_GATES}={','.join(gates)}",) if gates else ()
         return (await run(str(path), *flags, *joined, "--version", timeout=TIMEOUT_S, check=False)).code == 0
 
-    if await accepts(trial.flags, *trial.gates) or not await accepts(()):
+    if await accepts(probe.flags, *probe.gates) or not await accepts(()):
         return []
-    if not await accepts(trial.flags):
-        alone = [each for each in trial.flags if not await accepts((each,))]
-        return [each.partition("=")[0] for each in alone or trial.flags]
-    for name in (each.partition("=")[0].strip() for each in trial.gates):
+    if not await accepts(probe.flags):
+        alone = [each for each in probe.flags if not await accepts((each,))]
+        return [each.partition("=")[0] for each in alone or probe.flags]
+    for name in (each.partition("=")[0].strip() for each in probe.gates):
         # A gate that exists accepts at least its default.
-        if not await accepts(trial.flags, f"{name}=true") and not await accepts(trial.flags, f"{name}=false"):
+        if not await accepts(probe.flags, f"{name}=true") and not await accepts(probe.flags, f"{name}=false"):
             removed.add(name)
-    rest = [each for each in trial.gates if each.partition("=")[0].strip() not in removed]
-    if await accepts(trial.flags, *rest):
+    rest = [each for each in probe.gates if each.partition("=")[0].strip() not in removed]
+    if await accepts(probe.flags, *rest):
         return []
-    alone = [each for each in rest if not await accepts(trial.flags, each)]
+    alone = [each for each in rest if not await accepts(probe.flags, each)]
     return [f"the feature gate {each}" for each in alone or rest]
