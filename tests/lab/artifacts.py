@@ -1,6 +1,7 @@
 """Kubernetes, etcd and CoreDNS binaries for the lab, from the first source that has them.
 
 1. official: dl.k8s.io, and the etcd and CoreDNS releases on GitHub that kubeadm of that version names. Any version.
+   etcd 3.5 is at least 3.5.26.
 2. packages: Kubernetes and CoreDNS from conda-forge (conda-packages.txt pins them), etcd from Debian.
 
 Set KUBEFORT_LAB_SOURCE to `official` or `packages` to use only that source.
@@ -155,6 +156,8 @@ def _from_official(version: str, target: Path) -> None:
         (target / name).chmod(0o755)
     images = kubeadm_images(target / "kubeadm", version)
     etcd, coredns = _tag(images["etcd"]), _tag(images["coredns"])
+    if etcd.startswith("3.5."):  # Kubefort upgrades to 3.6 only from 3.5.26 or later
+        etcd = f"3.5.{max(26, int(etcd.removeprefix('3.5.')))}"
     release, name = f"{GITHUB}/etcd-io/etcd/releases/download/v{etcd}", f"etcd-v{etcd}-linux-amd64.tar.gz"
     archive = download.file(f"{release}/{name}", _digest(f"{release}/SHA256SUMS", name))
     _extract(archive, ("etcd", "etcdctl", "etcdutl"), target)

@@ -19,7 +19,8 @@ from kfctl.output.progress import reporter
 
 HEADER = """\
 # Edit the settings, save the file and close the editor. An unchanged file cancels the edit.
-# Deleting a setting resets it to its default, after a confirmation. Use absolute paths for files.
+# Deleting a setting resets it to its default, after a confirmation, unless the plan lists it as kept.
+# Use absolute paths for files.
 """
 
 

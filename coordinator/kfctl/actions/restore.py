@@ -52,6 +52,7 @@ class Restore:
     dry_run: bool
     _done: list[Step] = field(default_factory=list)
     _is_claimed: bool = False
+    _only_reads: bool = False
     _cleanup: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
 
     def run(self) -> None:
@@ -106,7 +107,13 @@ class Restore:
             )
         if overview.unconfirmed and overview.redacted and os.access(paths.DATABASE, os.W_OK):
             # The key in kfctl.json is from before the restore, so it can only read.
-            await coordinator_setup.coordinator((await restore_facts.of_this_host()).address, config)
+            if self.dry_run:
+                self._only_reads = True
+            elif config == paths.OPERATOR_CONFIG:
+                await coordinator_setup.coordinator((await restore_facts.of_this_host()).address, config)
+            else:  # it may be someone else's
+                hint = f"run `kfctl --kfctl-config {paths.OPERATOR_CONFIG} restore`, which gives root a new key"
+                raise Refused(f"the key in {config} can only read until the restore is confirmed", hint)
         async with connect(config) as client:
             return await restore_facts.from_coordinator(client)
 
@@ -180,7 +187,8 @@ class Restore:
             return
         kind, arguments = self._operation(facts, step)
         phases, warnings = list[str](), list[str]()
-        if step.action != "restore-etcd" or not earlier or earlier.status != "running":  # that one refuses a dry run
+        is_running = step.action == "restore-etcd" and earlier and earlier.status == "running"
+        if not is_running and not self._only_reads:  # the coordinator refuses a dry run in both cases
             preview = await client.start(kind, arguments, dry_run=True)
             phases, warnings = [each.title for each in preview.phases], [*preview.warnings]
         if step.action == "confirm" and not self.options.bundles and not await client.bundles():

@@ -61,8 +61,8 @@ def edit(context: click.Context, output: Output, apply_file: Callable[[Path, Out
     save the file and close the editor, it does the same as `kfctl apply`. If that fails, and after --dry-run, your
     file is kept.
 
-    Deleting a setting resets it to its default, after a confirmation. Use absolute paths for files. If you keep your
-    own cluster.yaml, make the same change there.
+    Deleting a setting resets it to its default, after a confirmation, unless the plan lists it as kept. Use absolute
+    paths for files. If you keep your own cluster.yaml, make the same change there.
 
     \b
     Examples:

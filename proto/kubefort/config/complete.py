@@ -27,8 +27,10 @@ KEPT_FLAGS = {
     "kube-apiserver": {
         "encryption-provider-config": "Secrets cannot be read without its keys",
         **dict.fromkeys(("service-account-key-file", "service-account-signing-key-file"), _KEYS),
+        "service-account-issuer": "the tokens that are in use name it",
         **dict.fromkeys(("etcd-prefix", "etcd-servers", "etcd-servers-overrides"), _DATA),
     },
+    "etcd": {"quota-backend-bytes": "the database may be larger than the default"},
     "kubelet": {"root-dir": _DATA, "cgroup-driver": "it cannot change"},
 }
 """Component → flag → why it stays."""
@@ -95,8 +97,15 @@ def _keep_flags(data: Object, current: Cluster) -> Kept:
             if flag not in flags or value is None:
                 continue
             path = f"components.{component}.extraArgs.{flag}"
-            if _fill(data, path, value):
+            if is_omitted := _fill(data, path, value):
                 yield path, f"{flags[flag]}; {_USE_A_FRAGMENT}"
+            if flag == "encryption-provider-config" and (
+                is_omitted or "extraVolumes" not in data["components"][component]
+            ):
+                for volume in current.component(component).extra_volumes:  # any of them may have a KMS plugin's socket
+                    yield from _keep_path(
+                        data, current, component, PurePosixPath(volume.mount_path), f"--{flag} may need it"
+                    )
             given = data["components"][component]["extraArgs"][flag]
             for used in (each for each in flag_values(value) if each in flag_values(given)):
                 yield from _keep_path(data, current, component, PurePosixPath(used), f"--{flag} needs it")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from kubefort.model import fixes
 from kubefort.model.fixes import Fix, Fixes
-from kubefort.model.health import Reason
-from kubefort.model.overview import HostOverview, HostPower
+from kubefort.model.health import Problem, Reason
+from kubefort.model.overview import HostOverview, HostPower, Overview
 from kubefort.model.text import duration
 
 
@@ -44,6 +46,23 @@ def words(reason: Reason, host: HostOverview, now: float) -> tuple[str, str, Fix
 def _switch_on(name: str, power: HostPower, note: str = "") -> Fixes:
     by_bmc = (fixes.kfctl("node", "power", "on", name, when="through its BMC"),) if power.has_bmc else ()
     return fixes.power_on(name, f"power {name} on{note}"), *by_bmc
+
+
+def without_unsafe_power_on(problem: Problem, overview: Overview) -> Problem:
+    """Leave it to a person to power on a host that a restore has left out; see docs/recovery/restore.md."""
+    left_out = {host.name for host in overview.known_hosts if host.left_out}
+
+    def safe(fix: Fix) -> Fix:
+        by_bmc = fix.arguments[:4] == ("kfctl", "node", "power", "on")
+        name = fix.arguments[4] if by_bmc else fix.host if fix.kind == "power-on" else ""
+        if name not in left_out:
+            return fix
+        return fixes.by_hand(
+            f"{name} can form a second cluster: power it on only after the restore has finished, and never if it ran "
+            "the coordinator that was restored from a backup, or if the cluster was restored on a new host"
+        )
+
+    return replace(problem, fixes=tuple(dict.fromkeys(map(safe, problem.fixes))))
 
 
 def fence_fix(name: str, power: HostPower, when: str) -> Fix:

@@ -64,6 +64,7 @@ class HostOverview(Document, frozen=True):
         published: The Unix time at which this coordinator published `generation`, or 0 if an earlier one did.
         state: The STATUS column. After a health check, it also reflects the errors that the check found.
         power: Set if the host is fenced, or has a BMC and is disconnected.
+        left_out: A restore went on without the host, which could form a second cluster if it starts.
     """
 
     name: str
@@ -91,6 +92,7 @@ class HostOverview(Document, frozen=True):
     published: float = 0.0
     state: HostState = "Unknown"
     power: HostPower | None = None
+    left_out: bool = False
 
 
 class CertificateExpiry(Document, frozen=True):

@@ -69,6 +69,7 @@ class PowerRecord(Document, frozen=True):
         switched_by: The ID of the operation that last saw the host off. A resumed cycle does not switch it off again.
         on_at: When Kubefort last powered the host on, for anyone. The host may still be booting.
         before_restore: The host has not connected since a restore. Nothing unattended switches it.
+        superseded: That restore replaced the coordinator, and the host may still have the old one, or the old etcd.
     """
 
     off_by: str = ""
@@ -82,3 +83,4 @@ class PowerRecord(Document, frozen=True):
     switched_by: str = ""
     on_at: float = 0.0
     before_restore: bool = False
+    superseded: bool = False

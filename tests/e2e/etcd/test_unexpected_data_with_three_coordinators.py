@@ -11,6 +11,7 @@ from tests.lab import Lab, each
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -44,7 +45,7 @@ def test_doctor_leads_back_to_the_newer_data(lab: Lab) -> None:
     def offers(command: str) -> bool:
         found = json.loads(host.run(*DOCTOR, timeout=120))
         print(json.dumps(found, indent=1))
-        return command in json.dumps(found)
+        return any(command in line for finding in found for line in (json.dumps(finding), *commands(finding)))
 
     operator.retry("doctor offers to take over", lambda: offers("`kfctl restore`"), 120)
     assert operator.leaders() == []

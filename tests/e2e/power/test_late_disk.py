@@ -13,6 +13,7 @@ from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks, late_disk, run_modes
 from tests.support.cluster.operator import Operator
+from tests.support.kfctl.fixes import commands
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -47,7 +48,8 @@ def wait_for_finding(operator: Operator, reason: str, text: str = "") -> dict[st
     found: list[dict[str, Any]] = []
 
     def reported() -> bool:
-        found.extend(each for each in doctor(operator) if each["reason"] == reason and text in json.dumps(each))
+        same = (each for each in doctor(operator) if each["reason"] == reason)
+        found.extend(each for each in same if any(text in line for line in (json.dumps(each), *commands(each))))
         return bool(found)
 
     operator.retry(f"doctor reports {reason} {text}", reported, TIMEOUT_S)

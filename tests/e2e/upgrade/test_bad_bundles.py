@@ -21,7 +21,7 @@ BROKEN = "/root/broken"
 LAST_LINE = "the storage layer is missing from this build"
 CANNOT_EXECUTE = "\x7fELF for another machine"
 EXITS = f"""#!/bin/busybox sh
-[ "$1" = --version ] && echo Kubernetes {NEW} && exit 0
+for each in "$@"; do [ "$each" = --version ] && echo Kubernetes {NEW} && exit 0; done
 echo "{LAST_LINE}" >&2
 exit 1
 """

@@ -29,6 +29,7 @@ from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.backups.backup import take_over
 from kubefort_coordinator.features.backups.records import require_snapshot
 from kubefort_coordinator.features.restore import etcd as etcd_restore
+from kubefort_coordinator.features.restore.feature import Restore
 
 from tests.support.coordinator.fakes import FakeEtcd
 from tests.support.coordinator.restores import KEY, admit_root, back_up, lose_and_restore
@@ -189,6 +190,10 @@ async def test_root_gets_a_new_key_if_its_own_is_from_the_backup(shell: Shell, m
     with monkeypatch.context() as patched:
         patched.setattr("tests.support.coordinator.restores.admit_root", lambda _: None)
         await lose_and_restore(shell.running)
+    assert (await shell.restore("--yes"))[:2] == (1, []), "only the default file is replaced"
+    monkeypatch.setattr(paths, "OPERATOR_CONFIG", shell.config)
+    assert (await shell.restore("--dry-run"))[:2] == (0, ["confirm"])
+    assert not any(each.local_key for each in shell.world.coordinator.records.operators())
     assert (await shell.restore("--yes"))[:2] == (0, ["confirm"])
 
 
@@ -200,7 +205,10 @@ async def test_a_restore_of_a_snapshot_continues_after_a_failure(shell: Shell, m
     with monkeypatch.context() as patched:
         patched.setattr(etcd_restore.RestoreEtcd, "run", fail)
         assert (await shell.restore("--lost=cp-1,cp-3", "--snapshot=good", "--yes"))[:2] == (1, ["restore-etcd"])
+    coordinator = shell.world.coordinator
+    assert {*Restore().describe_hosts(coordinator, coordinator.records.hosts())} == {"cp-1", "cp-3"}, "they stay off"
     assert (await shell.restore("--yes"))[:2] == (0, ["resume"])
+    assert Restore().describe_hosts(coordinator, coordinator.records.hosts()) == {}
     assert shell.operations() == [("etcd-restore", "succeeded")]
     assert shell.restored_from() == [require_snapshot(shell.world.coordinator.records, "good").data]
 

@@ -101,6 +101,12 @@ def test_a_host_that_is_away_is_powered_on_first(absence: Absence | None) -> Non
     assert all(("DESTRUCTIVE" in str(each)) == each.destructive for each in found.fixes)
 
 
+@pytest.mark.parametrize("absence", [None, "Off", "HeldOff", "Fenced"])
+def test_only_a_person_powers_on_a_host_that_a_restore_has_left_out(absence: Absence | None) -> None:
+    (found,) = findings(overview(replace(GONE, power=HostPower(absence, has_bmc=True), left_out=True), vip=False))
+    assert [each.kind for each in found.fixes if not each.destructive] == ["by-hand"]
+
+
 @pytest.mark.parametrize(("has_bmc", "kind"), [(True, "run"), (False, "by-hand")])
 def test_only_a_person_can_finish_a_fence_without_a_bmc(has_bmc: bool, kind: str) -> None:
     power = HostPower("Fenced", has_bmc, record=PowerRecord(fence=Fence(pods_gone=False)))

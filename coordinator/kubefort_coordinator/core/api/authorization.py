@@ -97,7 +97,8 @@ def role_of(caller: Caller, records: Records) -> OperatorRole | None:
     operator = records.operator(caller.name) if caller.organization == identity.OPERATORS else None
     if operator is None or caller.key not in operator.key_hashes:
         return None
-    return "viewer" if caller.key != operator.local_key and records.is_unconfirmed() else operator.role
+    is_trusted = operator.keeps_role or caller.key == operator.local_key
+    return operator.role if is_trusted or not records.is_unconfirmed() else "viewer"
 
 
 def require_role(caller: Caller, required: OperatorRole, what: str, records: Records) -> None:

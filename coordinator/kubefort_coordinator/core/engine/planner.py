@@ -101,7 +101,7 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
         id = running.state.id
         if running.request != request:
             if only_waits(running.state, coordinator.clock()):
-                steps = planner.plan(arguments, coordinator)
+                steps = _confirmed(planner.plan(arguments, coordinator))
                 if beside := _start_beside(running, steps, requested_by, runner, coordinator):
                     return beside
             raise Refused(
@@ -109,10 +109,7 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
                 f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
             )
         return Plan(_states(runner, coordinator, id))
-    steps = planner.plan(arguments, coordinator)
-    if steps.unconfirmed:
-        hint = "nothing was changed; re-run the command and confirm, or pass --yes"
-        raise Refused(f"cannot remove without a confirmation: {'; '.join(steps.unconfirmed)}", hint)
+    steps = _confirmed(planner.plan(arguments, coordinator))
     replanned = [(name, journal.stored(step)) for name, step in steps.operations]
     with coordinator.publisher.transaction():
         for record in earlier:
@@ -120,6 +117,13 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
                 queue.drop_after(coordinator, record.state.after, replanned)
         first = _journal(steps, request, requested_by, runner, coordinator) if steps.operations else ""
     return Plan(_states(runner, coordinator, first), steps.differences, steps.warnings, steps.removals, steps.kept)
+
+
+def _confirmed(steps: Steps) -> Steps:
+    if steps.unconfirmed:
+        hint = "nothing was changed; re-run the command and confirm, or pass --yes"
+        raise Refused(f"cannot remove without a confirmation: {'; '.join(steps.unconfirmed)}", hint)
+    return steps
 
 
 def _start_beside(

@@ -10,6 +10,7 @@ from pathlib import Path, PurePosixPath
 
 import msgspec
 from kubefort.errors import KubefortError, Refused, describe
+from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.system import files, paths
 
 from kubefort_coordinator.core.context import Coordinator
@@ -105,7 +106,8 @@ def restore(found: Mapping[str, bytes], directory: Path, address: str) -> str:
 def roll_back(directory: Path) -> None:
     """Return to the state from before a migration, if the self-upgrade that migrated it is being rolled back.
 
-    That copy is restored like a backup. Any other state that is too new is left alone, because the copy may be old.
+    That copy is restored like a backup, but operators keep their roles. Any other state that is too new is left alone,
+    because the copy may be old.
     """
     database, copy = directory / RECORD, directory / paths.BEFORE_MIGRATION.name
     if not database.exists() or not copy.exists():
@@ -137,7 +139,7 @@ def _as_restored(database: bytes, directory: Path, address: str, how: str, runni
             for token in records.tokens():  # it may have been used or deleted since
                 records.delete_token(token.id)
             for operator in records.operators():  # even root's key may have been revoked since
-                records.put_operator(msgspec.structs.replace(operator, local_key=""))
+                records.put_operator(msgspec.structs.replace(operator, local_key="", keeps_role=bool(running)))
             for addon in ADDON_TABLE.all(records):
                 ADDON_TABLE.put(records, msgspec.structs.replace(addon, from_backup=True))
             if (cluster := records.cluster()) is not None:
@@ -155,7 +157,7 @@ def _supersede(coordinator: Coordinator, address: str, how: str, running: str = 
     """Start a new term (core.desired.terms). Abort operations, which may have finished, except the kind `running`."""
     records, now = coordinator.records, coordinator.clock()
     with records.transaction():
-        version = records.routes().version
+        version, former = records.routes().version, records.settings().address
         records.put_settings(Settings(address))
         for operation in records.operations():
             if operation.state.status == "running" and operation.state.kind != running:
@@ -164,7 +166,10 @@ def _supersede(coordinator: Coordinator, address: str, how: str, running: str = 
                 records.put_operation(msgspec.structs.replace(operation, state=state))
         for host in records.hosts():  # any of them may have been switched off since
             generation = spec.generation if (spec := records.spec(host.name)) else host.restored_generation
-            power = msgspec.structs.replace(host.power, before_restore=True)
+            superseded = host.power.superseded or (
+                not running and (host.role == CONTROL_PLANE or host.address == former)
+            )
+            power = msgspec.structs.replace(host.power, before_restore=True, superseded=superseded)
             records.put_host(msgspec.structs.replace(host, restored_generation=generation, power=power))
         if (cluster := records.cluster()) is not None:
             term = max(int(now), cluster.term + 1)

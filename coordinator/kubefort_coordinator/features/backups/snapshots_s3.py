@@ -102,11 +102,12 @@ async def fetch(coordinator: Coordinator, name: str = "") -> SnapshotRecord:
     A restored cluster can also fetch a snapshot of its original, by name.
     """
     store, remote = bucket(coordinator), await stored(coordinator)
-    if name and name not in remote and name in (earlier := await stored(coordinator, original=True)):
-        store, remote = bucket(coordinator, original=True), earlier
     name = name or next(reversed(remote), "")
     if name not in remote:
-        raise Refused(f"{store} has no snapshot {name}".strip(), f"available snapshots: {', '.join(remote) or 'none'}")
+        if name not in (earlier := await stored(coordinator, original=True)):
+            hint = f"available snapshots: {', '.join(earlier | remote) or 'none'}"
+            raise Refused(f"{store} has no snapshot {name}".strip(), hint)
+        store, remote = bucket(coordinator, original=True), earlier
     snapshots.require_space_for(coordinator, remote[name].size)
     async with snapshots.workspace(coordinator) as work:
         file = work / "fetched"

@@ -36,5 +36,5 @@ def clear(coordinator: Coordinator, name: str) -> None:
     """
     power = coordinator.records.require_host(name).power
     if power.announced or power.before_restore:
-        power = replace(power, announced="", announced_at=0.0, before_restore=False)
+        power = replace(power, announced="", announced_at=0.0, before_restore=False, superseded=False)
         coordinator.publisher.update_host(name, power=power)

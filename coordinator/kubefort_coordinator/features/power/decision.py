@@ -39,6 +39,7 @@ class Evidence:
         started_s: The time since the host may have begun a boot that it has not finished.
         spent: Whether the host has had its one unattended power-on.
         may_start: Whether it is known why the host is off: it lost power, or Kubefort switched it off.
+        was_on: Whether it is held off, or its BMC has shown it on during this absence, so no reboot left it off.
         pods_remain: Whether the host has been fenced, and its old pods are not gone yet.
         reboot_timeout_s: The time that the host has for a reboot that it began, or None if it began none.
     """
@@ -60,6 +61,7 @@ class Evidence:
     started_s: float = inf
     spent: bool = False
     may_start: bool = False
+    was_on: bool = False
     pods_remain: bool = False
     reboot_timeout_s: float | None = None
 
@@ -70,7 +72,7 @@ class Evidence:
     @property
     def is_unexplained(self) -> bool:
         """Whether the host is off, and a person may have switched it off."""
-        return self.is_off and not self.may_start and self.reboot_timeout_s is None
+        return self.is_off and not self.may_start and (self.reboot_timeout_s is None or self.was_on)
 
 
 def decide(evidence: Evidence, *, switch_off: bool = False) -> Action | Refusal:
@@ -94,7 +96,7 @@ def _hung_reboot(evidence: Evidence, timeout_s: float) -> Action | Refusal:
     if evidence.missing_s < timeout_s:
         return Refusal("Rebooting", f"it is rebooting, and gets one power cycle after {timeout_s:.0f} s")
     if evidence.is_off and not evidence.lease_renewed and not evidence.pods_remain:
-        return "power-on"
+        return "hold" if evidence.is_unexplained else "power-on"
     return _about_cluster(evidence) or _kubelet(evidence) or _about_bmc(evidence) or "cycle"
 
 

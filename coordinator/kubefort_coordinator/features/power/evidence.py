@@ -21,10 +21,13 @@ from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, Evidence, decide
+from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
 
 LAPSE_S = 86400.0
 """A host that fails later than this after an unattended power-on gets another one."""
+OUTAGE_S = 1800.0
+"""For how long a boot of the coordinator's host explains why another host is off."""
 _TAKES_HOST_AWAY = ("bootstrap", "adopt", "join", "reset", "set-address", "relocate", "etcd-restore")
 
 
@@ -218,7 +221,12 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
     all_were_down = bool(record.running_boots and hosts.boots) and {*record.running_boots}.isdisjoint(hosts.boots)
     was_powered_on = wall - LAPSE_S < record.powered_on_at <= on_at
     lost_power = absence.bmc_returned and vanished > on_at  # a fault can also reset the BMC at every power-on
-    in_outage = coordinator.memory(PowerMemory).outage and not coordinator.sessions.session(host.name).last_seen
+    in_outage = (
+        now - coordinator.memory(PowerMemory).outage_at < OUTAGE_S
+        and not coordinator.sessions.session(host.name).last_seen
+        and host.paused_until <= vanished  # it may have been switched off during a pause that has expired
+    )
+    had_no_power = in_outage if absence.lost_power is None else absence.lost_power
     timeout_s = None
     if on_at <= vanished:  # otherwise a power cycle has ended the reboot
         timeout_s = boot_timeout_s if record.announced == "reboot" else None
@@ -239,7 +247,8 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
         power=checks.power,
         started_s=min(now - absence.powered_at, *starts, inf),
         spent=record.held_off or (was_powered_on and not all_were_down and not lost_power),
-        may_start=bool(record.off_at or (in_outage if absence.lost_power is None else absence.lost_power)),
+        may_start=not record.held_off and (had_no_power or _was_switched_off(coordinator, host)),
+        was_on=absence.lost_power is False or record.held_off,
         pods_remain=record.fence is not None and not record.fence.pods_gone,
         reboot_timeout_s=timeout_s,
     )
@@ -247,6 +256,17 @@ def weigh(coordinator: Coordinator, host: HostRecord, hosts: Census, ready: str,
     if now - absence.alive_at < SETTLE_S and not (found and found.life == "alive"):  # as an overloaded host does
         return replace(evidence, life="alive", witnesses=f"less than {SETTLE_S:.0f} s ago")
     return replace(evidence, life=found.life, witnesses=str(found)) if found else evidence
+
+
+def _was_switched_off(coordinator: Coordinator, host: HostRecord) -> bool:
+    """Return whether the operation that last asked for the host to be off has seen it off, or is still running."""
+    record = host.power
+    states = (each.state for each in coordinator.records.operations() if host.name in each.hosts and record.off_at)
+    return any(
+        each.created <= record.off_at <= (each.ended or inf)
+        for each in states
+        if each.id == record.switched_by or (each.status == "running" and each.kind in (POWER, FENCE))
+    )
 
 
 def _in_same_batch(other: HostRecord, host: HostRecord) -> bool:
@@ -288,6 +308,6 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
     if isinstance(decision, Refusal):
         error = Unavailable if decision.reason in ("JustElected", "NoEvidence") else Refused
         raise error(f"cannot {verb} {name}: {decision.message}", decision.hint)
-    if cycle == (decision in ("fence", "fence-and-hold")):
+    if decision == "hold" or cycle == (decision in ("fence", "fence-and-hold")):
         raise Refused(f"cannot {verb} {name}: the reason for its absence has changed")
     return evidence

@@ -53,7 +53,7 @@ class PowerMemory:
     Attributes:
         readings: The newest reading, with the BMC that it is from.
         fence_refusals: Why a missing host is not fenced.
-        outage: This coordinator's own host has booted while no coordinator was leading.
+        outage_at: When this coordinator found that its own host had booted while none was leading (monotonic).
         locks: One for each BMC, by its address and port.
         reads: Each read is a process of about 40 MB.
     """
@@ -61,6 +61,6 @@ class PowerMemory:
     readings: dict[str, tuple[Bmc, PowerReading]] = field(default_factory=dict)
     absences: dict[str, Absence] = field(default_factory=dict)
     fence_refusals: dict[str, Refusal] = field(default_factory=dict)
-    outage: bool = False
+    outage_at: float = -inf
     locks: defaultdict[tuple[str, int], asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(16))

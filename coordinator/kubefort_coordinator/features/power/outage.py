@@ -38,7 +38,8 @@ def record_boot(coordinator: Coordinator, name: str) -> None:
         return
     host, boot = records.require_host(name), BootRecord(name, status.boot_id)
     is_own = host.address == records.settings().address
-    if is_own and has_booted(records, name, boot.boot_id):
-        coordinator.memory(PowerMemory).outage = True
+    record = records.cluster()
+    if is_own and record and record.cluster.fencing.enabled and has_booted(records, name, boot.boot_id):
+        coordinator.memory(PowerMemory).outage_at = coordinator.monotonic()
     if (is_own or host.role == CONTROL_PLANE) and BOOT_TABLE.get(records, name) != boot:
         BOOT_TABLE.put(records, boot)

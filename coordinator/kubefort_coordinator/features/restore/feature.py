@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from kubefort.model.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.restore import (
     accept_data,
     accept_disks,
@@ -31,3 +35,16 @@ class Restore(Feature):
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
         return (learn_phases.KeepRunningNode(hosts=(point.host,)),) if isinstance(point, hooks.BeforeJoin) else ()
+
+    def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
+        if not (away := [host for host in hosts if host.power.before_restore]):
+            return {}
+        restores = [
+            each.state for each in coordinator.records.operations() if each.state.kind == etcd.OPERATION_TYPE.name
+        ]
+        is_restoring = bool(restores) and restores[-1].status not in ("succeeded", "aborted")
+        return {
+            host.name: {"left_out": True}
+            for host in away
+            if host.power.superseded or (is_restoring and host.role == CONTROL_PLANE)
+        }

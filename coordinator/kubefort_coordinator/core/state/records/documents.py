@@ -391,6 +391,7 @@ class OperatorRecord(Document, frozen=True):
     """An operator, and the hashes of the public keys that the operator may authenticate with.
 
     `local_key` is the newest of them that root has issued on the coordinator's host, since the last restore.
+    `keeps_role`: the last restore only rolled back a self-upgrade, so all keys work before it is confirmed.
     """
 
     name: str
@@ -398,6 +399,7 @@ class OperatorRecord(Document, frozen=True):
     role: OperatorRole = "viewer"
     created_by: str = ""
     local_key: str = ""
+    keeps_role: bool = False
 
 
 class TokenRecord(Document, frozen=True):

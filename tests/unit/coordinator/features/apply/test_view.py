@@ -434,10 +434,15 @@ def test_an_omitted_host_stays_as_it_is(coordinator: Coordinator) -> None:
 @pytest.mark.usefixtures("unchecked")
 def test_an_omission_removes_no_key_and_no_data(coordinator: Coordinator) -> None:
     flags = {"encryption-provider-config": "/keys/config.yaml", "etcd-prefix": "/old"}
+    flags["service-account-issuer"] = "https://issuer.example"
+    socket = {"name": "kms", "hostPath": "/run/kms", "mountPath": "/run/kms"}
     volume = {"name": "keys", "hostPath": "/etc/keys", "mountPath": "/keys"}
     cluster = create(
         coordinator,
-        components={"kube-apiserver": {"extraArgs": flags | {"v": "2"}, "extraVolumes": [volume]}},
+        components={
+            "kube-apiserver": {"extraArgs": flags | {"v": "2"}, "extraVolumes": [socket, volume]},
+            "etcd": {"extraArgs": {"quota-backend-bytes": "8589934592"}},
+        },
         files=[{"path": "/etc/keys/config.yaml", "source": "password"}, {"path": "/etc/other", "content": "a"}],
         etcdSnapshots={"retention": 100, "recipients": SAMPLES["etcdSnapshots"]["recipients"]},
         containerRuntime={"source": "bundle"},
@@ -452,7 +457,8 @@ def test_an_omission_removes_no_key_and_no_data(coordinator: Coordinator) -> Non
         *("kubernetesVersion", "encryptionAtRest", "containerRuntime.source", "kubelet.cgroupDriver", "hosts"),
         *("etcdSnapshots.retention", "etcdSnapshots.recipients", "files./etc/keys/config.yaml"),
         *(f"components.kube-apiserver.extraArgs.{each}" for each in flags),
-        "components.kube-apiserver.extraVolumes.keys",
+        *("components.kube-apiserver.extraVolumes.keys", "components.kube-apiserver.extraVolumes.kms"),
+        "components.etcd.extraArgs.quota-backend-bytes",
     }
 
 

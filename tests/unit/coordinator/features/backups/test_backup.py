@@ -14,7 +14,10 @@ from kubefort.model.operation import OperationState
 from kubefort.model.power_record import PowerRecord
 from kubefort.model.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
 from kubefort.model.status import Facts
+from kubefort.pki import identity
 from kubefort.system import files
+from kubefort_coordinator.core.api import authorization
+from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
@@ -62,7 +65,9 @@ def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordin
     assert restored.pki.secret("pki/ca.key") == original.pki.secret("pki/ca.key")
     assert restored.fleet_address == "192.0.2.2:7444"
     assert restored.records.hosts() == [
-        msgspec.structs.replace(each, restored_generation=1, power=PowerRecord(before_restore=True))
+        msgspec.structs.replace(
+            each, restored_generation=1, power=PowerRecord(before_restore=True, superseded=each.role == "control-plane")
+        )
         for each in original.records.hosts()
     ]
     keys = [path for path in restored.directory.rglob("*") if path.is_file()]
@@ -227,6 +232,7 @@ def migrated(original: Coordinator, monkeypatch: pytest.MonkeyPatch) -> Path:
     original.publisher.update_host("cp1", self_upgrade=SelfUpgradeSpec(7, "9.0.0", (), (), 120))
     running = OperationState("self-upgrade-1", "self-upgrade", "Upgrade", "running", ())
     original.records.put_operation(OperationRecord(running, {}))
+    original.records.put_operator(OperatorRecord("alice", ("key",), "admin"))
     original.close()
     newer = (*migrations.MIGRATIONS, lambda store: store.put("cluster", "cluster", b"the new format"))
     with monkeypatch.context() as patch:
@@ -245,6 +251,8 @@ def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration
     records = Coordinator(migrated, features=FEATURES).records
     assert (records.require_cluster().term > 0, records.is_unconfirmed()) == (True, True)
     assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
+    admin = Caller(identity.OPERATORS, "alice", "", "key")
+    assert authorization.role_of(admin, records) == "admin"
     assert b"the new format" in (migrated / backup_file.MIGRATED).read_bytes()
 
 

@@ -331,6 +331,37 @@ async def test_an_outage_does_not_power_on_every_host(rack: Rack, changes: dict[
     assert ([rack.machines[name].log for name in ("w1", "w2")], rack.refusal("w1")) == ([[], ["on"]], reason)
 
 
+@pytest.mark.parametrize("case", ["fencing was off", "a pause has expired", "long ago"])
+async def test_a_boot_of_the_coordinators_host_is_not_always_an_outage(rack: Rack, case: str) -> None:
+    def set_fencing(enabled: bool) -> None:
+        cluster = rack.coordinator.records.require_cluster().cluster
+        rack.coordinator.publisher.update_cluster(cluster=replace(cluster, fencing=Fencing(enabled=enabled)))
+
+    set_fencing(case != "fencing was off")
+    _record(paused_until=rack.now + 60 if case == "a pause has expired" else 0.0)(rack)
+    rack.fail("w1", on=False)
+    rack.now, rack.api_works = rack.now + 100, False
+    rack.restart_after_boot()
+    rack.now += evidence.OUTAGE_S if case == "long ago" else 0.0
+    set_fencing(True)
+    await rack.wait(200)
+    assert (rack.machines["w1"].log, rack.refusal("w1")) == ([], "HeldOff")
+
+
+@pytest.mark.parametrize("after", ["a hung reboot", "a failed fence"])
+async def test_a_host_that_a_person_switches_off_stays_off_after(rack: Rack, after: str) -> None:
+    w1 = rack.machines["w1"]
+    _record(power=PowerRecord(announced="reboot" if after == "a hung reboot" else ""))(rack)
+    rack.fail("w1")
+    w1.bmc = "cannot switch"
+    await rack.wait(100)
+    w1.on, w1.bmc = False, "works"
+    await rack.wait(BOOT_S)
+    rack.elect("cp1")
+    await rack.wait(BOOT_S + 20)
+    assert (w1.on, rack.refusal("w1")) == (False, "HeldOff")
+
+
 async def test_a_slow_host_is_not_cycled_while_it_boots_after_a_common_power_loss(rack: Rack) -> None:
     rack.fail("w1", "w2")
     await rack.boot("w2")
