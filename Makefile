@@ -173,6 +173,10 @@ mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects on
 fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED
 	@$(RECORD) fuzz
 
+.PHONY: explore
+explore: $(READY) ## Search for dead ends in a simulation; the last line is JSON; variables: SEQUENCES (2000), SEED, JOBS
+	@env --unset=PYTHONDONTWRITEBYTECODE PYTHONHASHSEED=0 $(PYTHON) -m tests.explore.machine
+
 .PHONY: parity
 parity: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
 	$(NEEDS_ROOT)

@@ -153,9 +153,8 @@ class Explorer(RuleBasedStateMachine):
     def _dispensable(self) -> list[Host]:
         """Return the hosts without which one control-plane host remains. The coordinator's own loss is not explored."""
         hosts, removable = self.simulation.members, self.simulation.promises.removable
-        planes = [
-            each for each in hosts if each.member and each.member.name and not each.lost and each.name not in removable
-        ]
+        joined = {each.name for each in self.simulation.coordinator.hosts.control_planes() if each.joined}
+        planes = [each for each in hosts if each.name in joined and not each.lost and each.name not in removable]
         return [each for each in hosts if planes != [each]]
 
     def _operation(self, *statuses: str) -> str:

@@ -56,7 +56,7 @@ def observation(operations: Sequence[Any], nodes: Sequence[Any], findings: Seque
 
 
 def simulated(sequences: Iterable[Sequence[str]]) -> list[tuple[str, Observation | None]]:
-    """Return every step, those of the operator who follows doctor too, with what is observed after each `settle`."""
+    """Return every step, those of the operator who follows doctor too, with what is observed at rest."""
 
     def observe(simulation: Simulation) -> Observation:
         assert (api := simulation.kubernetes) is not None
@@ -69,10 +69,12 @@ def simulated(sequences: Iterable[Sequence[str]]) -> list[tuple[str, Observation
                 steps.take(first, re.sub(r"v1\.\d+\.\d+", CURRENT, line))
             SimulatedOperator(first).recover()
     with cluster(3, RELEASES) as second:
-        script = []
+        script: list[tuple[str, Observation | None]] = []
         for line in first.history:
-            if steps.take(second, line):
-                script.append((line, observe(second) if line == "settle" else None))
+            is_wait = line.partition(" ")[0] in ("phases", "settle")
+            if not steps.take(second, line) or (is_wait and script and script[-1][0] == "block-drain"):
+                continue
+            script.append((line, observe(second) if is_wait and not second.is_busy else None))
     return script
 
 
@@ -103,6 +105,9 @@ class Replay:
         if word in ("kfctl", "apply"):
             self._phases_before = self._phases_done()
             command = operator.change_command(json.loads(rest))[1:] if word == "apply" else shlex.split(rest)
+            if "NEWEST" in command:
+                newest = max(self._json("etcd", "snapshot", "list"), key=lambda each: each["created"])
+                command = [newest["name"] if each == "NEWEST" else each for each in command]
             if match := _ID.fullmatch(command[-1]):  # scheduled operations take other numbers here
                 command = [*command[:-1], [each["id"] for each in self._operations() if each["kind"] == match[1]][-1]]
             print(operator.first.run_coded("kfctl", *command, *script_flags(tuple(command[:3])), check=False)[1][-600:])
@@ -116,6 +121,8 @@ class Replay:
         elif word == "corrupt":
             zeros = "dd if=/dev/zero of=/var/lib/etcd/member/snap/db bs=4096 count=4 conv=notrunc,fsync"
             self.hosts[rest].run("sh", "-ec", f"pkill -STOP -x etcd; {zeros}; pkill -KILL -x etcd")
+        elif word == "kubectl":
+            operator.kubectl(*rest.split())
         elif word == "block-drain":
             database.apply(operator, steps.BUDGET)
         elif word == "unblock-drain":
@@ -123,6 +130,7 @@ class Replay:
         else:
             assert word == "crash-leader", f"the lab cannot replay {line}"
             faults.kill_coordinator(operator.first)
+            operator.retry("the coordinator answers", lambda: operator.first.run("kfctl", "operation", "list"), 60)
 
     def settle(self, expected: Observation) -> None:
         self.operator.retry("the operations end", self._is_idle, SETTLE_S)

@@ -103,11 +103,9 @@ async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str:
         if own is None:
             return ""
         health = await member_health(etcd, members)
-        blocker = stop_blocker(health, own.id)
-        if blocker:
-            return f"etcd to tolerate stopping a member ({blocker})"
-        await transfer_leadership(coordinator, etcd, own, health)
-    return ""
+        if not stop_blocker(health, own.id) and await transfer_leadership(coordinator, etcd, own, health):
+            health = await member_health(etcd, members)  # a transfer takes long enough for another member to fail
+    return f"etcd to tolerate stopping a member ({blocker})" if (blocker := stop_blocker(health, own.id)) else ""
 
 
 async def _is_in_quorum(etcd: EtcdClient, host: HostRecord) -> bool:
@@ -118,8 +116,8 @@ async def _is_in_quorum(etcd: EtcdClient, host: HostRecord) -> bool:
 
 async def transfer_leadership(
     coordinator: Coordinator, etcd: EtcdClient, own: Member, health: Sequence[MemberHealth]
-) -> None:
-    """If `own` is the leader, transfer leadership to another member, so that stopping it causes no election.
+) -> bool:
+    """If `own` leads, transfer leadership, so that stopping it causes no election. Return whether it did lead.
 
     Raft drops proposals that are in flight during a transfer, and their clients time out, so the API servers' requests
     are held in the meantime. In case holding fails, the member on the virtual IP holder is preferred: most writes
@@ -136,3 +134,5 @@ async def transfer_leadership(
             name for name in can_hold if not coordinator.hosts.is_paused(name)
         ):
             await etcd.move_leader(own.client_urls[0], transferee)
+        return True
+    return False

@@ -1,0 +1,67 @@
+"""Sequences that once ended in a dead end or broke a promise, shortened. Each is a test. steps.py explains the lines."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+RESTORE = "kfctl restore --snapshot NEWEST --discard-current-data"
+UPGRADE = "kfctl upgrade apply v1.35.6"
+
+
+class Case(NamedTuple):
+    """`fix` is a part of a line of the operator's log, or "" if the cluster must need no operator."""
+
+    control_planes: int
+    lines: tuple[str, ...]
+    fix: str
+
+
+FOUND = {
+    "a worker stays away": Case(3, ("lose w1",), "kfctl node remove w1 --force --no-drain"),
+    "the quorum stays away": Case(3, ("lose cp2", "lose cp3"), "kfctl restore --lost cp2,cp3"),
+    "a join is aborted": Case(
+        3,
+        ("join n5 control-plane", "phases 3", "kfctl operation abort join-3"),
+        "JoinUnfinished: kfctl operation resume",
+    ),
+    "the rotation of a key without a CA is aborted": Case(
+        3, ("kfctl certs rotate sa-key", "phases 3", "kfctl operation abort rotate-3"), "kfctl certs rotate sa-key"
+    ),
+    "a rotation waits for pods that have no node": Case(
+        1, ("lose w1", "lose w2", "kfctl certs rotate ca", "settle"), "--no-restart-workloads"
+    ),
+    "an upgrade waits for pods that have no node": Case(1, (UPGRADE, "lose w2", "lose w1"), "--ignore-gates=pods"),
+    "the only member exits at the new version": Case(1, ("break-new etcd cp1", UPGRADE), "kfctl upgrade rollback"),
+    "a restore brings back the node of a removed host": Case(
+        3, ("kfctl node remove w2", "settle", RESTORE), "kubectl delete node w2"
+    ),
+    "an aborted restore leaves a learner": Case(
+        3,
+        ("break etcd cp2", RESTORE, "settle", "kfctl operation abort etcd-restore-3"),
+        "kfctl etcd rebuild cp2 --force",
+    ),
+    "a paused restore loses its quorum": Case(
+        3,
+        (RESTORE, "phases 7", "kfctl operation pause etcd-restore-3", "settle", "lose cp2"),
+        "kfctl restore --lost cp2 --from-host cp1",
+    ),
+    "a member fails while the leadership moves": Case(
+        3,
+        (
+            *(UPGRADE, "settle", "corrupt cp2", "kfctl upgrade apply v1.36.2", "phases 32", "corrupt cp1", "phases 3"),
+            *("kfctl upgrade apply v1.36.2 --on-unreachable=skip", "phases 8", "corrupt cp1", "phases 14"),
+        ),
+        "",
+    ),
+    "a host is paused for days": Case(3, ("kfctl node pause cp2 --duration=36h", "days 1"), "kfctl node unpause cp2"),
+    "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), ""),
+}
+
+REPLAYED = (
+    ("block-drain", "phases 22", "kfctl node reboot cp2", "phases 22", "crash-leader", "phases 32", "block-drain", "phases 3"),
+    ("block-drain", "phases 32", "corrupt cp2", "phases 32", "block-drain", "phases 8", "block-drain"),
+    ("die cp3", "phases 32", "block-drain", "phases 22", "die w2", "crash-leader", "phases 3"),
+    (f"{UPGRADE} --drain-timeout=30s", "phases 22", "kfctl certs renew", "phases 14"),
+    ("kfctl node remove w2", "phases 32", RESTORE),
+)  # fmt: skip
+"""Short sequences of the explorer that a lab can take too. See tests/e2e/faults/test_replayed_sequences.py."""
