@@ -22,7 +22,7 @@ def minor(version: str) -> int:
 
 @dataclass
 class Data:
-    """What etcd replicates. `objects` maps a Kubernetes resource and (namespace, name) to an object that never changes."""
+    """What etcd replicates. `objects` maps a resource and (namespace, name) to an object that never changes."""
 
     revision: int = 1
     keys: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
@@ -61,11 +61,9 @@ class Member:
         if self.corrupt:
             return '{"level":"panic","msg":"failed to open database","error":"invalid database"}'
         if self not in self.raft.members:
-            return '{"level":"warn","msg":"server error","error":"the member has been permanently removed from the cluster"}'
+            return '{"msg":"server error","error":"the member has been permanently removed from the cluster"}'
         if self.raft.version and not 0 <= minor(version) - self.raft.version <= 1:
-            return (
-                '{"level":"panic","msg":"invalid downgrade; server version is lower than determined cluster version"}'
-            )
+            return '{"msg":"invalid downgrade; server version is lower than determined cluster version"}'
         self.name, self.version, self.stale = name, version, None
         self.raft.elect()
         return ""

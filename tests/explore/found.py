@@ -1,4 +1,4 @@
-"""Sequences that once ended in a dead end or broke a promise, shortened. Each is a test. steps.py explains the lines."""
+"""Sequences that once ended in a dead end or broke a promise, shortened. steps.py explains the lines."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ FOUND = {
     ),
     "a paused restore loses its quorum": Case(
         3,
-        (RESTORE, "phases 7", "kfctl operation pause etcd-restore-3", "settle", "lose cp2"),
+        (RESTORE, "phases 9", "kfctl operation pause etcd-restore-3", "settle", "lose cp2"),
         "kfctl restore --lost cp2 --from-host cp1",
     ),
     "a member fails while the leadership moves": Case(
@@ -58,10 +58,13 @@ FOUND = {
 }
 
 REPLAYED = (
-    ("block-drain", "phases 22", "kfctl node reboot cp2", "phases 22", "crash-leader", "phases 32", "block-drain", "phases 3"),
+    (
+        *("block-drain", "phases 22", "kfctl node reboot cp2", "phases 22"),
+        *("crash-leader", "phases 32", "block-drain", "phases 3"),
+    ),
     ("block-drain", "phases 32", "corrupt cp2", "phases 32", "block-drain", "phases 8", "block-drain"),
     ("die cp3", "phases 32", "block-drain", "phases 22", "die w2", "crash-leader", "phases 3"),
     (f"{UPGRADE} --drain-timeout=30s", "phases 22", "kfctl certs renew", "phases 14"),
     ("kfctl node remove w2", "phases 32", RESTORE),
-)  # fmt: skip
+)
 """Short sequences of the explorer that a lab can take too. See tests/e2e/faults/test_replayed_sequences.py."""

@@ -199,9 +199,9 @@ class Agent:
             certificates=host.certificates,
             boot_id=host.boot_id,
             reboot_required=(),
-            restore_check=host.applied.restore_check.token if self._can_restore() and host.applied and host.applied.restore_check else "",
+            restore_check=self._passed_restore_check(),
             checks=(),
-        )  # fmt: skip
+        )
         if spec.restore_check and converged and not status.restore_check:
             failure = Pending("restore-check", reasons.RESTORE_CHECK_FAILED, "the host has no usable etcd data")
             status = replace(status, converged=False, pending=(failure,))
@@ -209,23 +209,18 @@ class Agent:
             self._reported = status
             self._outbox.put_nowait(wire.ConnectRequest(status=document.encode(replace(status, facts=host.facts))))
 
-    def _can_restore(self) -> bool:
+    def _passed_restore_check(self) -> str:
         check, member = self._host.applied.restore_check if self._host.applied else None, self._host.member
-        return check is not None and (check.snapshot is not None or (member is not None and not member.corrupt))
+        return check.token if check and (check.snapshot or (member and not member.corrupt)) else ""
 
     def _conditions(self) -> tuple[Condition, ...]:
         host, found = self._host, [Condition("containerd", True)]
         for name in host.installed:
             if name in host.logs:  # a supervisor restarts it every few seconds
-                failed = Condition(
-                    name, False, "not running", log=(host.logs[name],), restarts=int(self._loop.now / 10)
-                )
-                is_readable = name == ETCD and host.member and not host.member.corrupt and host.member.data_version
-                found.append(
-                    replace(failed, data_version=f"3.{host.member.data_version}.0")
-                    if is_readable and host.member
-                    else failed
-                )
+                member = host.member if name == ETCD else None
+                read = f"3.{member.data_version}.0" if member and member.data_version and not member.corrupt else ""
+                log, restarts = (host.logs[name],), int(self._loop.now / 10)
+                found.append(Condition(name, False, "not running", log=log, restarts=restarts, data_version=read))
             elif name not in host.running:
                 found.append(Condition(name, False, "starting"))
             else:
@@ -320,7 +315,8 @@ class Agent:
             return of and (of.reaches("etcd"), of.secrets, of.rotating_keys, of.key_versions, of.renew_before)
 
         coordinator, now = self._simulation.coordinator, self._loop.now
-        if spec.reaches("etcd") and inputs(spec) != inputs(self._host.applied) and coordinator.records.host(spec.node.name):  # fmt: skip
+        is_due = spec.reaches("etcd") and inputs(spec) != inputs(self._host.applied)
+        if is_due and coordinator.records.host(spec.node.name):
             found = [
                 CertificateState(name, CA_COMMON_NAMES[name], key_id(signer.certificate), now, now + YEAR_S)
                 for name in CA_FILES

@@ -94,7 +94,8 @@ class Api:
             return (201, api.put(resource, _defaulted(resource, sent))) if is_apply else _status(404, "NotFound")
         if part == "eviction":
             return api._evict(old)
-        if method == "DELETE" and resource == "pods" and "0" not in (query.get("gracePeriodSeconds"), str(sent.get("gracePeriodSeconds"))):  # fmt: skip
+        grace = query.get("gracePeriodSeconds") or str(sent.get("gracePeriodSeconds"))
+        if method == "DELETE" and resource == "pods" and grace != "0":
             api._terminate(old)
         elif method == "DELETE":
             api.remove(resource, name, namespace)

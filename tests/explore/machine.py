@@ -37,9 +37,18 @@ from tests.explore.simulation import RELEASES, cluster
 MAX_STEPS, MAX_HOSTS = 20, 7
 BATCH = 10
 """After this many examples, Hypothesis begins to vary earlier ones, and a variation costs as much as a new sequence."""
-COMMANDS = ("apply", "upgrade", "rollback", "pause", "abort", "resume", "join", "remove", "reboot", "rotate", "backup", "restore", "pause-host")  # fmt: skip
+COMMANDS = (
+    *("apply", "upgrade", "rollback", "pause", "abort", "resume", "join", "remove"),
+    *("reboot", "rotate", "backup", "restore", "pause-host"),
+)
 FAULTS = ("die", "return", "lose", "break", "break-new", "corrupt", "block-drain", "crash-leader", "days")
-_RULE_OF_KIND = {"configure": "apply", "reset": "remove", "renew": "rotate", "etcd-snapshot": "backup", "etcd-restore": "restore"}  # fmt: skip
+_RULE_OF_KIND = {
+    "configure": "apply",
+    "reset": "remove",
+    "renew": "rotate",
+    "etcd-snapshot": "backup",
+    "etcd-restore": "restore",
+}
 _CHANGES = (
     {"kubelet": {"maxPods": 100}},
     {"components": {"etcd": {"extraArgs": {"quota-backend-bytes": "4000000000"}}}},

@@ -1,4 +1,4 @@
-"""Run one sequence of steps, and then let the operator follow doctor. To see one: python -m tests.explore.sequence STEP..."""
+"""Take steps, and then follow doctor: python -m tests.explore.sequence CONTROL_PLANES STEP..."""
 
 from __future__ import annotations
 

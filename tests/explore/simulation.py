@@ -214,7 +214,9 @@ class Simulation:
         if kind != "operation" or (record := self.coordinator.records.operation(id)) is None:
             return
         state = record.state
-        self.phases_done += state.kind != "etcd-snapshot" and any(each.ended == self.loop.now for each in state.phases) and all(each.status != "running" for each in state.phases)  # fmt: skip
+        is_between_phases = all(each.status != "running" for each in state.phases)
+        if state.kind != "etcd-snapshot" and is_between_phases:
+            self.phases_done += any(each.ended == self.loop.now for each in state.phases)
         if state.kind == "etcd-snapshot" and not any(each.started for each in state.phases):
             self._active_before_snapshot = self.loop.active_at
         is_quiet = state.kind == "etcd-snapshot" and state.status != "running" and state.created == self.loop.now
@@ -367,9 +369,8 @@ class Simulation:
     def _notice(self) -> None:
         self._is_changed, self._changes = False, self._changes + 1
         for host in self.hosts:
-            if host.member is not None and not host.member.version:
-                if host.running.pop("etcd", None):  # it was removed from its cluster
-                    host.logs["etcd"] = host.member.start(host.name, "")
+            if host.member is not None and not host.member.version and host.running.pop("etcd", None):
+                host.logs["etcd"] = host.member.start(host.name, "")  # it was removed from its cluster
         self._elect_vip_holder()
         for host in self.hosts:
             server = self._api_server_of(host) if KUBELET in host.running else None

@@ -58,8 +58,8 @@ def _take(simulation: Simulation, line: str) -> bool:
         case ("block-drain",):
             return (api := simulation.kubernetes) is not None and bool(api.put("poddisruptionbudgets", BUDGET))
         case ("unblock-drain",):
-            assert (api := simulation.kubernetes) is not None
-            api.remove("poddisruptionbudgets", "web", "default")
+            if (api := simulation.kubernetes) is not None:
+                api.remove("poddisruptionbudgets", "web", "default")
         case "kubectl", "delete", "node", name:
             if (api := simulation.kubernetes) is not None:
                 api.remove("nodes", name)

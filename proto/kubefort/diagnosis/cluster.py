@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from kubefort.diagnosis import hosts, operations, releases, vip
+from kubefort.diagnosis import hosts, operations, power, releases, vip
 from kubefort.diagnosis.causes import DOWN, without_symptoms
 from kubefort.model import fixes
 from kubefort.model.cluster import Cluster
@@ -58,7 +58,7 @@ def findings(overview: Overview, *, advice: bool = False) -> tuple[Problem, ...]
         *(_single_coordinator(overview) if advice else ()),
         *(releases.problems(overview) if advice else ()),
     )
-    return without_symptoms(found)
+    return tuple(power.without_unsafe_power_on(each, overview) for each in without_symptoms(found))
 
 
 def healthy(found: Iterable[Problem]) -> bool:
@@ -80,7 +80,7 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
 
 def _etcd_data(overview: Overview) -> Iterator[Problem]:
     if overview.data_problem:
-        why = "no finished restore explains this; no snapshot is saved or expired, and nothing is scheduled, until you decide"
+        why = "no finished restore explains this; until you decide, no snapshot is saved or expired, and nothing starts"
         todo = [fixes.by_hand("if the right disks still exist, power off the control-plane hosts and reattach them")]
         if newest := newest_snapshot(overview):
             age = f"{duration(max(0.0, overview.time - newest.created))} old"

@@ -184,10 +184,6 @@ def groups(overview: Overview) -> tuple[HostGroup, ...]:
 
 def problems(overview: Overview) -> Iterator[Problem]:
     """Yield a finding for each large group of hosts, then those of single hosts."""
-    return (power.without_unsafe_power_on(each, overview) for each in _problems(overview))
-
-
-def _problems(overview: Overview) -> Iterator[Problem]:
     # The cluster's judgement reports required reboots, and an operation may be replacing certificates.
     ignored = (Reason.REBOOT_REQUIRED, *(_ROTATING if overview.running else ()))
     single: dict[Concern, list[Problem]] = {}

@@ -59,7 +59,8 @@ def simulated(sequences: Iterable[Sequence[str]]) -> list[tuple[str, Observation
     """Return every step, those of the operator who follows doctor too, with what is observed at rest."""
 
     def observe(simulation: Simulation) -> Observation:
-        assert (api := simulation.kubernetes) is not None
+        api = simulation.kubernetes
+        assert api is not None
         findings = json.loads(simulation.kfctl("doctor").stdout)
         return observation(msgspec.to_builtins(simulation.operations), api.all("nodes"), findings)
 

@@ -102,8 +102,8 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
         if running.request != request:
             if only_waits(running.state, coordinator.clock()):
                 steps = _confirmed(planner.plan(arguments, coordinator))
-                if beside := _start_beside(running, steps, requested_by, runner, coordinator):
-                    return beside
+                if started := _start_concurrently(running, steps, requested_by, runner, coordinator):
+                    return started
             raise Refused(
                 f"another operation is running for a different request: {running.state.title} ({id})",
                 f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
@@ -126,7 +126,7 @@ def _confirmed(steps: Steps) -> Steps:
     return steps
 
 
-def _start_beside(
+def _start_concurrently(
     running: OperationRecord, steps: Steps, requested_by: str, runner: Runner, coordinator: Coordinator
 ) -> Plan | None:
     """Start the first operations, such as turning fencing off, as far as they do not conflict with a waiting one."""

@@ -1,4 +1,4 @@
-"""Find the values that an installation replaces although the operator has not changed them, such as a random password."""
+"""Find the values that an installation replaces although they were not changed, such as a random password."""
 
 from __future__ import annotations
 
