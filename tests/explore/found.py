@@ -42,7 +42,7 @@ FOUND = {
     ),
     "a paused restore loses its quorum": Case(
         3,
-        (RESTORE, "phases 9", "kfctl operation pause etcd-restore-3", "settle", "lose cp2"),
+        (RESTORE, "phases 3", "kfctl operation pause etcd-restore-3", "settle", "lose cp2"),
         "kfctl restore --lost cp2 --from-host cp1",
     ),
     "a member fails while the leadership moves": Case(

@@ -127,8 +127,8 @@ class Operator:
         yield from self.log
         for each in (each for each in self.findings if each.reason not in ADVICE):
             yield f"doctor says {each.reason} {each.host}: {each.message} ({each.detail})"
-        for state in (
-            each for each in self.simulation.operations if each.status != "succeeded" and not each.superseded_by
-        ):
-            yield f"{state.id} is {state.status}: {state.error or [p.waiting_for for p in state.phases if p.waiting_for]}"
+        for state in self.simulation.operations:
+            if state.status != "succeeded" and not state.superseded_by:
+                waits = [each.waiting_for for each in state.phases if each.waiting_for]
+                yield f"{state.id} is {state.status}: {state.error or waits}"
         yield f"in truth: {', '.join(self.simulation.promises.unhealthy())}"
