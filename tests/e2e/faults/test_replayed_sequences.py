@@ -43,7 +43,7 @@ def observation(operations: Sequence[Any], nodes: Sequence[Any], findings: Seque
     found = [each for each in findings if each["reason"] not in {*ADVICE, "HostCheckFailed", "SnapshotMissing"}]
     runnable = (fix for each in found for fix in each["fixes"] if fix["kind"] in ("run", "power-on"))
     return {
-        "operations": [f"{each['kind']} {each['status']}" for each in _requested(operations)],
+        "operations": sorted(f"{each['kind']} {each['status']}" for each in _requested(operations)),
         "nodes": sorted(
             f"{each['metadata']['name']} {each['status']['nodeInfo']['kubeletVersion']} "
             f"ready={next(one['status'] for one in each['status']['conditions'] if one['type'] == 'Ready')} "

@@ -22,8 +22,9 @@ async def test_members_are_reported_as_they_fail(tmp_path: Path) -> None:
     argvs = [etcd_argv(members.binary, f"m{i}", tmp_path, *each, peers, "new") for i, each in enumerate(ports)]
     processes = [Process(tmp_path / f"m{i}.log", *argv) for i, argv in enumerate(argvs)]
     cluster = Cluster("v1.34.3", external_etcd=(members.endpoint(0), members.endpoint(1)))
+    record = SimpleNamespace(cluster=cluster)
     coordinator: Any = SimpleNamespace(
-        records=SimpleNamespace(cluster=lambda: SimpleNamespace(cluster=cluster)),
+        records=SimpleNamespace(cluster=lambda: record, require_cluster=lambda: record),
         hosts=SimpleNamespace(control_planes=lambda _: []),
         etcd=lambda: members.client(0, 1),
     )
