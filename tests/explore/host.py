@@ -138,7 +138,7 @@ class Agent:
         while host.certificate and not self.tasks[1].done():
             stub = FleetServiceStub(self._simulation.channel(host.address, host.certificate))
             with contextlib.suppress(grpc.aio.AioRpcError):
-                async with contextlib.aclosing(stub.Connect(self._messages())) as answers:  # type: ignore[arg-type,type-var]
+                async with contextlib.aclosing(stub.Connect(self._messages())) as answers:
                     async for answer in answers:
                         if self._outbox is not None:
                             await self._handle(stub, answer)
@@ -288,9 +288,12 @@ class Agent:
         if spec.reboot and spec.reboot.action == "reboot" and spec.reboot.boot_id == host.boot_id:
             simulation.promises.before_reboot(host)
             simulation.power_off(host, cleanly=True)
-            boots = host.boots
-            self._loop.call_later(BOOT_S, lambda: host.boots == boots and simulation.power_on(host))
+            self._loop.call_later(BOOT_S, self._boot, host.boots)
             await asyncio.Event().wait()
+
+    def _boot(self, boots: int) -> None:
+        if self._host.boots == boots:
+            self._simulation.power_on(self._host)
 
     def _processes(self, spec: NodeSpec) -> dict[str, Process]:
         running = spec.running
@@ -332,7 +335,7 @@ class Agent:
         assert spec.etcd is not None
         old, host.member, host.token = host.member, None, spec.etcd.token
         if source := spec.etcd.restore:
-            data = snapshots[source.snapshot.sha256] if source.snapshot else old and old.stale
+            data = snapshots[source.snapshot.sha256] if source.snapshot else old.stale if old else None
             assert data is not None
             raft = Raft(snapshots, data.copy())
             raft.data.revision += 10**9 + source.behind

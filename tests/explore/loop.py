@@ -1,5 +1,7 @@
 """An event loop with a simulated clock, on which days pass in milliseconds and every run is the same."""
 
+# mypy: disable-error-code="override"
+
 from __future__ import annotations
 
 import asyncio
@@ -103,7 +105,7 @@ class Loop(asyncio.AbstractEventLoop):
     def run_until(self, condition: Callable[[], bool]) -> None:
         """Run until the condition is true at a moment when nothing else is ready to run."""
         hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(None, lambda generator: self.call_soon(self.create_task, _close(generator)) and None)
+        sys.set_asyncgen_hooks(None, self._finalize)
         asyncio._set_running_loop(self)
         try:
             while True:
@@ -116,6 +118,9 @@ class Loop(asyncio.AbstractEventLoop):
         finally:
             asyncio._set_running_loop(None)
             sys.set_asyncgen_hooks(*hooks)
+
+    def _finalize(self, generator: Any) -> None:
+        self.call_soon(self.create_task, _close(generator))
 
     def _next_timer(self) -> None:
         when, _, handle = heapq.heappop(self._timers)

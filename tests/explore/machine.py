@@ -102,8 +102,9 @@ class Explorer(RuleBasedStateMachine):
         super().__init__()
         self.tally, self.cleanup = tally, contextlib.ExitStack()
         self.lines: list[str] = []
-        self.pairs, self.rules = set[str](), Counter[str]()
-        self.left, self.violation = 0, None
+        self.pairs, self.taken = set[str](), Counter[str]()
+        self.left = 0
+        self.violation: Violation | None = None
 
     @initialize(control_planes=st.sampled_from((3, 3, 3, 1)), length=st.sampled_from((0, *range(2, MAX_STEPS + 1))))
     def bootstrap(self, control_planes: int, length: int) -> None:
@@ -119,7 +120,7 @@ class Explorer(RuleBasedStateMachine):
         try:
             self.lines.append(line)
             if steps.take(self.simulation, line):
-                self.rules[name] += 1
+                self.taken[name] += 1
                 self.pairs |= {f"{name}+{each}" for each in faults if name in COMMANDS}
                 self.pairs |= {f"{each}+{name}" for each in commands if name in FAULTS}
                 self.lines += [pace] * bool(pace)
@@ -299,7 +300,7 @@ class Explorer(RuleBasedStateMachine):
             if not self.lines or (key := (self.control_planes, *self.lines)) in tally.seen:
                 return
             tally.seen.add(key)
-            tally.rules.update(self.rules)
+            tally.rules.update(self.taken)
             tally.pairs.update(self.pairs)
             operator = Operator(self.simulation)
             try:
@@ -329,7 +330,7 @@ def explore(sequences: int, number: int, *, failures: int = sys.maxsize) -> Tall
             suppress_health_check=list(HealthCheck),
         )
         machine = seed(f"{number} {batch}")(lambda: Explorer(tally))
-        run_state_machine_as_test(machine, settings=chosen)  # type: ignore[no-untyped-call]
+        run_state_machine_as_test(machine, settings=chosen)  # type: ignore[arg-type]  # any factory works
     return tally
 
 

@@ -50,7 +50,7 @@ from kubefort_coordinator.main import setup
 
 from tests.explore import rpc
 from tests.explore.etcd import Data, Member, Raft
-from tests.explore.host import API_SERVER, KUBELET, Agent, Host
+from tests.explore.host import API_SERVER, ETCD, KUBELET, Agent, Host
 from tests.explore.kubernetes import EVICTED_S, NOT_READY_S, Api
 from tests.explore.loop import Loop
 from tests.explore.promises import Promises
@@ -104,7 +104,7 @@ class Simulation:
     def __init__(self, directory: Path, state: State, etcd_versions: dict[str, str] = RELEASES) -> None:
         self.directory, self.state, self.etcd_versions = directory, state, etcd_versions
         self.hosts, self.snapshots, self.releases = state.hosts, state.snapshots, state.releases
-        self.loop = Loop(state.now)
+        self.loop = Loop(state.now)  # type: ignore[abstract]  # it has no I/O
         self.promises = Promises(self)
         self.vip_holder: Host | None = None
         self.phases_done, self.output = 0, ""
@@ -251,7 +251,7 @@ class Simulation:
             host = self.at(address)
             if host is None or host.member is None or not host.member.version:
                 raise rpc.failure("Connection refused")
-            self.changed(if_members_differ=host.member.raft)
+            self.loop.call_soon(self._compare_members, host.member.raft, _membership(host.member.raft))
             return host.member
 
         if address == ADDRESS:
@@ -357,20 +357,22 @@ class Simulation:
         listed = (member for each in peers if founds or each.version for member in each.raft.members)
         return next((each for each in listed if each.peer_url == host.peer_url and not each.name), None)
 
-    def changed(self, if_members_differ: Raft | None = None) -> None:
+    def _compare_members(self, raft: Raft, before: object) -> None:
+        if _membership(raft) != before:
+            self.changed()
+
+    def changed(self) -> None:
         """Have the hosts notice what has changed, as soon as the running code waits."""
-        if if_members_differ is not None:
-            before = _membership(if_members_differ)
-            self.loop.call_soon(lambda: before != _membership(if_members_differ) and self.changed())
-        elif not self._is_changed:
+        if not self._is_changed:
             self._is_changed = True
             self.loop.call_soon(self._notice)
 
     def _notice(self) -> None:
         self._is_changed, self._changes = False, self._changes + 1
         for host in self.hosts:
-            if host.member is not None and not host.member.version and host.running.pop("etcd", None):
-                host.logs["etcd"] = host.member.start(host.name, "")  # it was removed from its cluster
+            if host.member is not None and not host.member.version and ETCD in host.running:
+                del host.running[ETCD]
+                host.logs[ETCD] = host.member.start(host.name, "")  # it was removed from its cluster
         self._elect_vip_holder()
         for host in self.hosts:
             server = self._api_server_of(host) if KUBELET in host.running else None
