@@ -6,10 +6,11 @@ from typing import NamedTuple
 
 RESTORE = "kfctl restore --snapshot NEWEST --discard-current-data"
 UPGRADE = "kfctl upgrade apply v1.35.6"
+WAITS = "waits until the operations have ended"
 
 
 class Case(NamedTuple):
-    """`fix` is a part of a line of the operator's log, or "" if the cluster must need no operator."""
+    """`fix` is a part of a line of the operator's log, or "" if any way back will do."""
 
     control_planes: int
     lines: tuple[str, ...]
@@ -54,7 +55,18 @@ FOUND = {
         "",
     ),
     "a host is paused for days": Case(3, ("kfctl node pause cp2 --duration=36h", "days 1"), "kfctl node unpause cp2"),
-    "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), ""),
+    "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), WAITS),
+    "a host joins while the upgrade of a component waits": Case(
+        1, (f"{UPGRADE} --component=etcd --window=02:00-05:00", "settle", "join n3 worker"), WAITS
+    ),
+    "members join while a change of etcd is paused": Case(
+        1,
+        (
+            'apply {"components": {"etcd": {"extraArgs": {"quota-backend-bytes": "4000000000"}}}}',
+            *("kfctl operation pause configure-3", "settle", "join n3 control-plane", "join n4 control-plane"),
+        ),
+        "OperationPaused: kfctl operation resume",
+    ),
 }
 
 REPLAYED = (
