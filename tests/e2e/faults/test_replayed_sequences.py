@@ -30,6 +30,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 RELEASES = dict.fromkeys((PREVIOUS_MINOR, CURRENT), "3.5.16")
 SETTLE_S, SAME_S = 600.0, 150.0
 """For the operations to end, and then for the rest to become the same."""
+POLL_S = 3.0
+"""Each call of kfctl takes the processors from the cluster for half a second."""
 Observation = dict[str, list[str]]
 _ID = re.compile(r"\b([a-z-]+)-\d+$")
 
@@ -99,6 +101,7 @@ class Replay:
         return sum(phase["status"] == "done" for each in self._operations() for phase in each["phases"])
 
     def _is_idle(self) -> bool:
+        time.sleep(POLL_S)
         return all(each["status"] != "running" for each in self._operations())
 
     def take(self, line: str) -> None:
