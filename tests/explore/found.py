@@ -46,6 +46,11 @@ FOUND = {
         (RESTORE, "phases 3", "kfctl operation pause etcd-restore-3", "settle", "lose cp2"),
         "kfctl restore --lost cp2 --from-host cp1",
     ),
+    "a joining host is lost with the only member's data": Case(
+        1,
+        ("join n3 control-plane", "phases 3", "corrupt cp1", "settle", "lose n3"),
+        "restore --lost n3 --snapshot",
+    ),
     "a member fails while the leadership moves": Case(
         3,
         (

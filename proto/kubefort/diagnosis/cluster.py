@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from kubefort.diagnosis import hosts, operations, power, releases, vip
 from kubefort.diagnosis.causes import DOWN, without_symptoms
 from kubefort.model import fixes
-from kubefort.model.cluster import Cluster
+from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.crash_signatures import explain
 from kubefort.model.fixes import Fix, Fixes
@@ -150,7 +150,7 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
             fixes.by_hand(f"repair etcd on {first} first (see above); the other members are then rebuilt automatically")
         )
     if members - len(lost) - len(away) < needed:
-        todo += _restore(overview, away, [name for name in reports if name not in lost], stopped)
+        todo += _restore(overview, [name for name in reports if name not in lost], stopped)
     what = f"etcd has no quorum: {running} of {members} members running, {needed} required"
     if away and not ended:
         what = f"etcd has no quorum among reachable hosts: {running} of {members} members, {needed} required"
@@ -167,8 +167,9 @@ def _has_no_member(status: NodeStatus) -> bool:
     return status.converged and status.condition("kubelet") is not None
 
 
-def _restore(overview: Overview, away: Sequence[str], survivors: list[str], stopped: list[str]) -> Iterator[Fix]:
+def _restore(overview: Overview, survivors: list[str], stopped: list[str]) -> Iterator[Fix]:
     """A `stopped` member still has its data. After an unfinished restore, only the operator can choose among them."""
+    away = [each.name for each in overview.known_hosts if each.role == CONTROL_PLANE and each.unreachable]  # or joining
     restores = (each for each in overview.operations if each.kind == "etcd-restore" and not each.superseded_by)
     is_unfinished = any(each.status != "succeeded" for each in restores)
     command = ("restore", *(("--lost", ",".join(away)) if away else ()))
