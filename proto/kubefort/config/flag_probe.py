@@ -42,10 +42,10 @@ class Verdict:
 
 def probes(cluster: Cluster, kubelets: Iterable[HostKubelet] = ()) -> tuple[Probe, ...]:
     """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags."""
-    return tuple(each for each in dict.fromkeys(_trials(cluster, kubelets)) if each.flags or each.gates)
+    return tuple(each for each in dict.fromkeys(_every_probe(cluster, kubelets)) if each.flags or each.gates)
 
 
-def _trials(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Probe]:
+def _every_probe(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Probe]:
     for name in (*CONTROL_PLANE_COMPONENTS, "kubelet", PROXY):
         if name == "etcd" and cluster.external_etcd:
             continue
