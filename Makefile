@@ -178,9 +178,9 @@ explore: $(READY) ## Search for dead ends in a simulation; the last line is JSON
 	@env --unset=PYTHONDONTWRITEBYTECODE PYTHONHASHSEED=0 $(PYTHON) -m tests.explore.machine
 
 .PHONY: parity
-parity: $(READY) ## Compare the generated files with kubeadm's, for each Kubernetes version (root)
+parity: $(READY) ## Compare the generated files with kubeadm's, for the oldest and newest Kubernetes (root)
 	$(NEEDS_ROOT)
-	$(BIN)/pytest -q --timeout 2400 tests/parity
+	env --unset=PYTHONDONTWRITEBYTECODE $(BIN)/pytest -q --timeout 2400 tests/parity -m "not slow"
 
 .PHONY: e2e
 e2e: $(READY) ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)

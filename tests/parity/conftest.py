@@ -9,17 +9,22 @@ from kubefort.config.loader import ClusterFile
 from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort_agent.host.facts import HostFacts
 
-from tests.lab.artifacts import prefetch
+from tests.lab.artifacts import CURRENT, prefetch
 from tests.support.parity import sample
 from tests.support.parity.kubeadm_output import ADDRESS, ENDPOINT, NODE, VERSIONS, Stock, stock
 
+IN_CI = (VERSIONS[0], CURRENT, VERSIONS[-1])
+
 
 @pytest.fixture(scope="session", autouse=True)
-def _binaries() -> None:
-    prefetch(VERSIONS)
+def _binaries(request: pytest.FixtureRequest) -> None:
+    has_slow = any(each.get_closest_marker("slow") for each in request.session.items)
+    prefetch(VERSIONS if has_slow else {*IN_CI})
 
 
-@pytest.fixture(scope="session", params=VERSIONS)
+@pytest.fixture(
+    scope="session", params=[pytest.param(each, marks=() if each in IN_CI else pytest.mark.slow) for each in VERSIONS]
+)
 def theirs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stock:
     if os.geteuid() != 0:
         pytest.fail("kubeadm --rootfs requires root; run `make parity` as root")

@@ -9,7 +9,7 @@ from tests.lab.artifacts import OLDEST
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")
@@ -25,6 +25,5 @@ def test_four_hosts_become_a_cluster(operator: Operator) -> None:
     assert {n["status"]["nodeInfo"]["kubeletVersion"] for n in operator.get("nodes")["items"]} == {OLDEST}
 
 
-@pytest.mark.slow  # the quick start does this in CI
 def test_cluster_survives_power_cut_of_all_hosts(operator: Operator) -> None:
     blackout.survive(operator)

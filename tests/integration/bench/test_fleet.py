@@ -13,6 +13,8 @@ from tests.support.pdeathsig import MORTAL
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # the hosts have the lowest priority
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(("store", "hosts"), [("sqlite", 200), ("etcd", 20)])
 def test_a_fleet_connects_reconnects_upgrades_and_takes_a_setting(store: str, hosts: int) -> None:
     settings = {"BENCH_HOSTS": str(hosts), "BENCH_STORES": store, "BENCH_REST_S": "1"}

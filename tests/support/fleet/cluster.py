@@ -14,7 +14,7 @@ from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 
-from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle
+from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle, workload
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = 3
@@ -49,6 +49,8 @@ def address_of(index: int) -> str:
 def fakes() -> Fakes:
     made = Fakes()
     made.kubernetes = QuickKubernetes()
+    dns = made.kubernetes.addons["coredns"] = workload(2)
+    dns["spec"]["template"] = {"metadata": {"labels": {}}, "spec": {}}  # so that its placement is checked on all nodes
     for id in range(1, PLANES + 1):
         urls = (f"https://10.0.0.{id}:2380",), (f"https://10.0.0.{id}:2379",)
         made.etcd.members_[id] = Member(id, f"cp-{id}", *urls, False)
