@@ -51,6 +51,7 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
         *_any(Reason.API_NOT_CHECKED, Reason.WEBHOOK_UNAVAILABLE),
     ),
     (Reason.ETCD_MEMBER_STOPPED, ""): _any(Reason.ETCD_QUORUM_LOST),
+    (Reason.OPERATION_FAILED, "etcd-snapshot"): _any(Reason.ETCD_QUORUM_LOST),
     (Reason.PODS_EVICTED, ""): _any(Reason.NODE_CONDITION),
     (Reason.HOST_CHECK_FAILED, "DiskSpace"): ((Reason.NODE_CONDITION, "DiskPressure"),),
     (Reason.HOST_CHECK_FAILED, "FreeMemory"): ((Reason.NODE_CONDITION, "MemoryPressure"),),

@@ -174,6 +174,9 @@ def _restore(overview: Overview, survivors: list[str], stopped: list[str]) -> It
     is_unfinished = any(each.status != "succeeded" for each in restores)
     command = ("restore", *(("--lost", ",".join(away)) if away else ()))
     only_if = f"only if {', '.join(away)} can never start again; " if away else ""
+    for host in overview.control_planes:
+        if host.paused_until > overview.time and host.name not in away:
+            yield fixes.kfctl("node", "unpause", host.name, when="a paused host is neither rebuilt nor restored")
     if not away:
         yield fixes.inspect("kfctl", "restore", "--dry-run", shows="shows what has survived, and what would be lost")
     if survivors and not is_unfinished:

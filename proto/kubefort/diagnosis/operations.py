@@ -40,7 +40,8 @@ def _failed(overview: Overview) -> Iterator[Problem]:
         )
         yield Problem(Reason.OPERATION_FAILED, what, fixes=(listed,))
     for each in sorted(failed, key=lambda o: o.created)[-MAX_FAILED:]:
-        yield Problem(Reason.OPERATION_FAILED, f"{each.title} failed", _why(each), fixes=_ways_on(each, overview))
+        todo = _ways_on(each, overview)
+        yield Problem(Reason.OPERATION_FAILED, f"{each.title} failed", _why(each), todo, subject=each.kind)
 
 
 def _paused(overview: Overview) -> Iterator[Problem]:
