@@ -1,4 +1,4 @@
-"""Try the operator's flags and feature gates on the binaries of a version that the cluster does not run yet.
+"""Try the operator's flags, feature gates and configuration files on the binaries of a bundle.
 
 Every component parses its flags, and the control plane also checks its feature gates, before --version makes it exit.
 It opens no port and no data. Only exit codes count, and a binary that cannot run here says nothing.
@@ -8,28 +8,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kubefort.config import file_probe
+from kubefort.config.file_probe import SCHEDULER, TIMEOUT_S
+from kubefort.kubeadm import proxy
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.model.cluster import Cluster, HostKubelet, arguments
 from kubefort.system.process import CommandFailed, run
 
-TIMEOUT_S = 20.0
 _GATES = "feature-gates"
 
 
 @dataclass(frozen=True)
 class Probe:
-    """The flags of a component and its feature gates (as "Name=true"), and the binary that is asked about them."""
+    """The flags, feature gates (as "Name=true") and configuration (JSON) of a component, and the binary to ask."""
 
     component: str
     binary: str
     flags: tuple[str, ...] = ()
     gates: tuple[str, ...] = ()
+    config: str = ""
 
 
 @dataclass
@@ -40,12 +44,16 @@ class Verdict:
     rejected: dict[str, list[str]] = field(default_factory=dict)
 
 
-def probes(cluster: Cluster, kubelets: Iterable[HostKubelet] = ()) -> tuple[Probe, ...]:
-    """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags."""
-    return tuple(each for each in dict.fromkeys(_every_probe(cluster, kubelets)) if each.flags or each.gates)
+def probes(cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet] = ()) -> tuple[Probe, ...]:
+    """Return what there is to try. Of the hosts' own `kubelets`, only the gates count: hosts try their flags.
+
+    `stored` returns the content of a file that the operator has provided.
+    """
+    found = dict.fromkeys(_every_probe(cluster, stored, kubelets))
+    return tuple(each for each in found if each.flags or each.gates or each.config)
 
 
-def _every_probe(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[Probe]:
+def _every_probe(cluster: Cluster, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet]) -> Iterator[Probe]:
     for name in (*CONTROL_PLANE_COMPONENTS, "kubelet", PROXY):
         if name == "etcd" and cluster.external_etcd:
             continue
@@ -55,11 +63,14 @@ def _every_probe(cluster: Cluster, kubelets: Iterable[HostKubelet]) -> Iterator[
         flags = tuple(f"--{flag}={value}" for flag, value in pairs)
         gates = () if name == "etcd" else tuple(items(given.get(_GATES)))
         if name in CONTROL_PLANE_COMPONENTS:
-            yield Probe(name, name, flags, gates)
+            yield Probe(name, name, flags, gates, file_probe.of_scheduler(cluster, stored) if name == SCHEDULER else "")
         else:  # These check their feature gates only when they start. The API server has the same ones.
             yield Probe(name, name, flags)
             document = cluster.kubelet if name == "kubelet" else cluster.kube_proxy
             yield Probe(name, "kube-apiserver", gates=(*_gates_in(document), *gates))
+    # Last of its probes, so that the removed feature gates are known.
+    if cluster.kube_proxy and proxy.proxy_mode(cluster) != "none":
+        yield Probe(PROXY, PROXY, config=json.dumps(proxy.proxy_configuration(cluster, "")))
     for own in kubelets:
         gates = (*_gates_in(cluster.kubelet), *_gates_in(own.fields), *items(own.flags.get(_GATES)))
         yield Probe("kubelet", "kube-apiserver", gates=gates)
@@ -81,9 +92,24 @@ async def _judge(wanted: Iterable[Probe], binary: Callable[[str], Path | None]) 
     verdict = Verdict()
     for probe in wanted:
         with contextlib.suppress(CommandFailed, OSError):
-            if (path := binary(probe.binary)) and (rejected := await _rejected(path, probe, verdict.removed_gates)):
+            if probe.config and probe.component in verdict.rejected:
+                continue
+            if (path := binary(probe.binary)) and (
+                rejected := await _rejected(path, probe, verdict.removed_gates)
+                or await _rejected_file(path, probe, verdict.removed_gates)
+            ):
                 verdict.rejected.setdefault(probe.component, []).extend(rejected)
     return verdict
+
+
+async def _rejected_file(path: Path, probe: Probe, removed: set[str]) -> list[str]:
+    """Try the configuration file. Of the flags, pass only those that decide which fields and plugins exist."""
+    if not probe.config:
+        return []
+    flags = [each for each in probe.flags if each.startswith("--emulated-version=")]
+    flags += (f"--{_GATES}={each}" for each in probe.gates if each.partition("=")[0].strip() not in removed)
+    why = await file_probe.file_blocker(path, probe.component, probe.config, flags, removed)
+    return [why] if why else []
 
 
 async def _rejected(path: Path, probe: Probe, removed: set[str]) -> list[str]:

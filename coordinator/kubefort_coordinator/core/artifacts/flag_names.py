@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -30,12 +30,14 @@ def require_known_flags(cluster: Cluster, bundles: Bundles) -> None:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and check it with `kfctl config validate`")
 
 
-def try_flags(cluster: Cluster, bundles: Bundles, etcd: str, kubelets: Iterable[HostKubelet] = ()) -> set[str]:
+def try_flags(
+    cluster: Cluster, bundles: Bundles, etcd: str, stored: Callable[[str], bytes], kubelets: Iterable[HostKubelet] = ()
+) -> set[str]:
     """Return the feature gates that the cluster's version does not know. Raises Refused if it rejects anything else.
 
-    `etcd` is the bundle that provides etcd. Call this within `off_loop.run`: it runs the binaries with --version.
+    `etcd` is the bundle that provides etcd. `stored` reads a file. Call this within `off_loop.run`: it runs binaries.
     """
-    version, probes = cluster.kubernetes_version, flag_probe.probes(cluster, kubelets)
+    version, probes = cluster.kubernetes_version, flag_probe.probes(cluster, stored, kubelets)
     if not probes:
         return set()
 

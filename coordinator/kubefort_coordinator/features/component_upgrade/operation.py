@@ -116,7 +116,9 @@ def check_etcd_bundle(coordinator: Coordinator, version: str, cluster: Cluster) 
     bundles, own = coordinator.bundles, cluster.kubernetes_version
     bundles.require_signed(version, () if version == own else cluster.trusted_keys)
     version_overrides.require_etcd_flags(cluster, bundles.get(version).etcd_version)
-    try_flags(Cluster(own, components={"etcd": cluster.component("etcd")}), bundles, version)
+    try_flags(
+        Cluster(own, components={"etcd": cluster.component("etcd")}), bundles, version, coordinator.pki.stored_file
+    )
     bundles.restore_tool(version)
     if any(run_modes(cluster, host)["etcd"] == "systemd" for host in coordinator.hosts.control_planes()):
         bundles.require_binaries(version, ["etcd"])

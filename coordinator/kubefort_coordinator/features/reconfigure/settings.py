@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, get_args
 
 import msgspec
+from kubefort.config import file_probe
 from kubefort.config.components import address_problems
 from kubefort.config.node_settings import change_errors, host_errors
 from kubefort.config.validation import validate
@@ -23,7 +24,7 @@ from kubefort.model.removed_flags import unknown
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import rollout
-from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
+from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
 from kubefort_coordinator.core.checks import bgp_peers, host_health, runtimes
 from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch, workloads_change
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
@@ -197,6 +198,20 @@ def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str 
             f"{changed.kubernetes_version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml"
         )
     require_known_flags(msgspec.structs.replace(changed, components=arguments.components), coordinator.bundles)
+    _try_files(coordinator, record.cluster, changed)
+
+
+def _try_files(coordinator: Coordinator, old: Cluster, new: Cluster) -> None:
+    """Raise Refused if a binary rejects a configuration file that changes. Other files must not block a repair."""
+    stored, name = coordinator.pki.stored_file, file_probe.SCHEDULER
+    is_new = file_probe.of_scheduler(new, stored) not in ("", file_probe.of_scheduler(old, stored))
+    changes = msgspec.structs.replace(
+        new,
+        components={name: new.component(name)} if is_new else {},
+        kubelet={},
+        kube_proxy=new.kube_proxy if new.kube_proxy != old.kube_proxy else {},
+    )
+    try_flags(changes, coordinator.bundles, new.kubernetes_version, stored)
 
 
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:

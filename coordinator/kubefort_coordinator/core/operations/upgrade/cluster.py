@@ -185,7 +185,8 @@ def removed_gates(coordinator: Coordinator, version: str, settings: Cluster) -> 
     record, bundles, minor = coordinator.records.require_cluster(), coordinator.bundles, parse(version).minor
     etcd = version_overrides.source(bundles, version, record.overrides, "etcd")
     kubelets = (host.kubelet for host in coordinator.hosts.members())
-    found = try_flags(in_version(settings, version, record.removed_gates), bundles, etcd, kubelets)
+    cluster = in_version(settings, version, record.removed_gates)
+    found = try_flags(cluster, bundles, etcd, coordinator.pki.stored_file, kubelets)
     is_next = minor > parse(record.cluster.kubernetes_version).minor  # the settings of running hosts must not change
     return dict.fromkeys(sorted(found) if is_next else (), minor) | record.removed_gates
 

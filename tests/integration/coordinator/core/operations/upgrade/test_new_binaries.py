@@ -16,7 +16,7 @@ import yaml
 from kubefort.config import loader
 from kubefort.errors import Refused, Unavailable
 from kubefort.model import document
-from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry
+from kubefort.model.cluster import Cluster, ComponentSettings, HostEntry, HostFile
 from kubefort.model.health import Reason
 from kubefort.model.operation import (
     ApplyArguments,
@@ -140,6 +140,24 @@ async def test_what_a_new_binary_rejects_is_refused(
     await cluster(running, ONE, components={component: ComponentSettings(extra_args={flag: value, **harmless})})
     message = await refusal(running, options(("cp-1",)))
     assert (named in message, "--v" in message, "--log-level" in message) == (True, False, False)
+
+
+async def test_configuration_file_that_a_binary_rejects_is_refused(running: Running) -> None:
+    rejects = {"kube-scheduler": "*--write-config-to=*--config=*"}
+    add(running, OLD, "3.6.13", rejects)
+    add(running, NEW, "3.6.14", rejects)
+    scheduler = {"kube-scheduler": ComponentSettings(extra_args={"config": "/etc/own/s.yaml"})}
+    await cluster(running, ONE, components=scheduler, files=(HostFile("/etc/own/s.yaml", content="a: 1"),))
+    assert "--config" in await refusal(running, options(("cp-1",)))
+
+    async def apply(**fields: object) -> Plan:
+        content = yaml.safe_dump({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **fields}).encode()
+        return await planned(running, "apply", ApplyArguments("cluster.yaml", content, gate=QUICK))
+
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await apply(files=[{"path": "/etc/own/s.yaml", "content": "a: 2"}])
+    assert isinstance(identity.as_error(raised.value), Refused)
+    await finish(running, await apply(components={"kube-apiserver": {"extraArgs": {"v": "2"}}}))
 
 
 async def test_the_reported_gate_and_etcd_flag_need_no_binary(running: Running) -> None:
