@@ -317,3 +317,34 @@ async def test_a_quota_refuses_a_replacement_only_if_the_old_pod_frees_too_littl
     assert refusal is not None
     assert refusal.reason == "Forbidden"
     assert await admission.check(api, pods) == ([], [])
+
+
+@pytest.mark.parametrize("admits_admins", [True, False])
+async def test_a_replacement_is_tried_as_its_controller(server: ApiServer, tmp_path: Path, admits_admins: bool) -> None:
+    namespace = f"admins-{admits_admins}".lower()
+    pods, users = await create_pods(server, namespace, "db"), set()
+
+    def code(request: dict[str, Any]) -> int:
+        users.add(request["userInfo"]["username"])
+        return 0 if ("system:masters" in request["userInfo"]["groups"]) == admits_admins else 403
+
+    async def judged() -> None:
+        found = await admission.check(server.client, pods)
+        assert users == {"system:serviceaccount:kube-system:statefulset-controller"}
+        assert ([each.code for _, each in found.refused], found.unknown) == ([403] * admits_admins, [])
+
+    with webhook(tmp_path, server.ca, code) as url:
+        trust = base64.b64encode(server.ca.certificate).decode()
+        await add_webhook(server, namespace, "pods", {"url": url, "caBundle": trust})
+        await eventually(judged)
+
+
+async def test_every_impersonated_controller_may_create_pods(server: ApiServer) -> None:
+    (pod,) = await create_pods(server, "controllers", "db")
+
+    async def admitted() -> None:
+        for version, kind in admission._CONTROLLERS:
+            pod["metadata"]["ownerReferences"][0] |= {"apiVersion": version, "kind": kind}
+            assert await admission.check(server.client, [pod]) == ([], [])
+
+    await eventually(admitted)

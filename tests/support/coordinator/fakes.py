@@ -266,7 +266,7 @@ class FakeKubernetes:
             self.on_evict()
         return self.budgets.get(name, "")
 
-    async def dry_run(self, wanted: dict[str, Any]) -> Refusal | None:
+    async def dry_run(self, wanted: dict[str, Any], user: str = "") -> Refusal | None:
         if wanted["kind"] == "Pod":
             return self.refusals.get(wanted["metadata"]["namespace"])
         why = self.budgets.get(wanted["metadata"]["name"])

@@ -1,6 +1,7 @@
 """Find out with server-side dry runs whether the API server would let controllers replace their pods.
 
 A webhook or a policy often applies to only some namespaces or labels, so each workload is tried with its own pod.
+A policy may also exempt admins, or admit only controllers, so the request impersonates the controller if that is known.
 """
 
 from __future__ import annotations
@@ -20,7 +21,14 @@ from kubefort_coordinator.core.util.fan_out import fan_out
 _WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
 TIMEOUT_S = 35.0
 """Longer than the API server waits for any webhook, so that its error names one that hangs."""
-_TEMPLATES = {("apps/v1", "ReplicaSet"), ("apps/v1", "StatefulSet"), ("apps/v1", "DaemonSet"), ("batch/v1", "Job")}
+_CONTROLLERS = {
+    ("apps/v1", "ReplicaSet"): "replicaset-controller",
+    ("apps/v1", "StatefulSet"): "statefulset-controller",
+    ("apps/v1", "DaemonSet"): "daemon-set-controller",
+    ("batch/v1", "Job"): "job-controller",
+    ("v1", "ReplicationController"): "replication-controller",
+}
+"""The kinds that have a pod template → the service account in kube-system that creates their pods."""
 _ASSIGNED = ("nodeName", "ephemeralContainers", "overhead", "preemptionPolicy", "priority")
 """Fields of a running pod that its controller has not set."""
 
@@ -95,10 +103,10 @@ def replacement(pod: Object, template: Object | None) -> Object:
 
 async def _try(api: KubernetesClient, pod: Object) -> Refusal | None:
     owner, template = controller(pod), None
-    if (owner.get("apiVersion"), owner["kind"]) in _TEMPLATES:
+    if account := _CONTROLLERS.get((owner.get("apiVersion", ""), owner["kind"]), ""):
         found = await api.get(owner["kind"], owner["name"], pod["metadata"]["namespace"], owner["apiVersion"])
         template = (found or {}).get("spec", {}).get("template")
-    refusal = await api.dry_run(replacement(pod, template))
+    refusal = await api.dry_run(replacement(pod, template), account and f"system:serviceaccount:kube-system:{account}")
     if refusal is None or await is_inconclusive(api, refusal):
         return None
     causes, is_built_in = refusal.details.get("causes") or (), refusal.details.get("kind") in ("Pod", "pods")

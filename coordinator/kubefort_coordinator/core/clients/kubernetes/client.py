@@ -114,6 +114,7 @@ class KubernetesClient:
         body: bytes = b"",
         content_type: str = "application/json",
         accept: str = "application/json",
+        user: str = "",
     ) -> T:
         """Return the result of `read` for the first response for which it does not raise Unavailable."""
         if self._before and method != "GET":
@@ -123,7 +124,16 @@ class KubernetesClient:
             server = self.servers[index]
             try:
                 response = await http.request(
-                    self._context, server, method, path, body, content_type, self.timeout, accept, self._connections
+                    self._context,
+                    server,
+                    method,
+                    path,
+                    body,
+                    content_type,
+                    self.timeout,
+                    accept,
+                    self._connections,
+                    user,
                 )
                 found = read(server, response)
             except Unavailable as error:
@@ -318,11 +328,11 @@ class KubernetesClient:
         refusal = await self._send(_refusal, "POST", path, wanted)
         return refusal.message if refusal and refusal.reason != "NotFound" else ""
 
-    async def dry_run(self, wanted: Object) -> Refusal | None:
-        """Ask the server whether it would create a Pod or an Eviction. Return None if so. Nothing changes."""
+    async def dry_run(self, wanted: Object, user: str = "") -> Refusal | None:
+        """Return None if `user` (default: this client) could create a Pod or an Eviction. Nothing changes."""
         pod = object_path("v1", KNOWN[("v1", "Pod")], wanted["metadata"]["namespace"], wanted["metadata"]["name"])
         path = f"{pod}/eviction" if wanted["kind"] == "Eviction" else pod.rpartition("/")[0]
-        return await self._send(_refusal, "POST", f"{path}?dryRun=All", json.dumps(wanted).encode())
+        return await self._send(_refusal, "POST", f"{path}?dryRun=All", json.dumps(wanted).encode(), user=user)
 
     async def node_ready(self, name: str) -> tuple[bool, str]:
         """Return whether the node exists and is Ready and, if not, the reason."""

@@ -118,6 +118,7 @@ async def request(
     timeout: float = 10.0,
     accept: str = "application/json",
     connections: Connections | None = None,
+    user: str = "",
 ) -> Response:
     """Send one request to `server` ("https://host:port") and read the whole response, whatever its status code.
 
@@ -126,6 +127,7 @@ async def request(
     """
     pool, peer = connections or Connections(), (context, server)
     headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
+    headers |= {"Impersonate-User": user} if user else {}
 
     async def send(client: httpx.AsyncClient) -> Response:
         async with _open(client, server, method, path, body, headers) as response:

@@ -141,7 +141,7 @@ async def test_a_plan_is_bounded_and_says_what_it_has_not_checked(running: Runni
     api.pods += [pod(f"bare-{number}", "w-1", "") for number in range(100)]
     assert len(await blockers.for_plan(coordinator, step)) == blockers.SHOWN + 1
 
-    async def fail(wanted: dict[str, Any]) -> None:
+    async def fail(wanted: dict[str, Any], user: str = "") -> None:
         raise Unavailable("off")
 
     api.pods[:], api.dry_run = [pod("web", "w-1")], fail  # type: ignore[method-assign]

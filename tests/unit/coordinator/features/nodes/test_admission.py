@@ -55,7 +55,8 @@ async def test_each_workload_is_tried_once_with_its_template() -> None:
     api = mock.Mock(spec=KubernetesClient)
     api.get.return_value, api.dry_run.return_value = {"spec": {"template": {"spec": {"containers": [MAIN]}}}}, None
     await admission.check(api, [POD, {**POD, "metadata": {**POD["metadata"], "name": "db-1"}}])
-    ((wanted,),) = (call.args for call in api.dry_run.await_args_list)
+    ((wanted, user),) = (call.args for call in api.dry_run.await_args_list)
+    assert user.startswith("system:serviceaccount:kube-system:")
     assert (wanted["spec"], "uid" in wanted["metadata"]) == ({"containers": [MAIN], "volumes": [CLAIM]}, False)
 
 
