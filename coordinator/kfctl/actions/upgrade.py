@@ -344,7 +344,7 @@ def tree(operation: OperationState, now: float) -> str:
     lines = [f"{operation.title} ({operation.id}): {operation.status}, started {clock(operation.created)}"]
     lines += [f"  {SYMBOLS['done']} {operation.earlier_phases} earlier phases"] if operation.earlier_phases else []
     for phase in operation.phases:
-        line = f"  {SYMBOLS[phase.status]} {phase.title}"
+        line = f"  {SYMBOLS.get(phase.status, '?')} {phase.title}"
         if phase.status in ("done", "failed"):
             line += f" ({elapsed(phase)})"
         elif phase.status == "running":

@@ -51,7 +51,7 @@ def served(certificate: CertificateState) -> str:
     """Return the value of the SERVED column: "-" for a certificate that is never served, such as a client's."""
     if certificate.served == "another":
         return f"no (served certificate expires {clock(certificate.served_not_after)})"
-    return {"": "-", "this": "yes", "nothing": "no response"}[certificate.served]
+    return {"": "-", "this": "yes", "nothing": "no response"}.get(certificate.served, certificate.served)
 
 
 def read(path: Path) -> str:

@@ -44,7 +44,7 @@ class Live:
         if earlier := hidden + operation.earlier_phases:  # the terminal would cut off the running phases at the bottom
             table.add_row(Text(*_SYMBOLS["done"]), f"{earlier} earlier phases")
         for phase in operation.phases[hidden:]:
-            symbol, style = _SYMBOLS[phase.status]
+            symbol, style = _SYMBOLS.get(phase.status, ("?", ""))
             waiting = f"waiting for {phase.waiting_for}" if phase.status == "running" and phase.waiting_for else ""
             table.add_row(
                 Text(symbol, style), Text(phase.title), elapsed(phase), Text(printable_lines(waiting), "yellow")

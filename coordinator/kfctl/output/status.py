@@ -81,7 +81,7 @@ def _cluster(overview: Overview) -> str:
 def counts(summary: FleetSummary) -> str:
     """Return the number of hosts in each state, such as "5: 1 Unreachable, 4 Ready"."""
     return f"{summary.hosts}: " + ", ".join(
-        f"{summary.states[each]} {each}" for each in STATES if each in summary.states
+        f"{summary.states[each]} {each}" for each in dict.fromkeys((*STATES, *summary.states)) if each in summary.states
     )
 
 

@@ -78,7 +78,9 @@ _BFD = (
 
 def words(session: BgpSession, host: str, address: str) -> tuple[str, str, Fixes]:
     """Return the message, detail and fixes for a faulty session. The message fits every host with the same fault."""
-    what, todo = _BFD if session.established else _CAUSES[session.failure or BgpFailure.OTHER]
+    what, todo = (
+        _BFD if session.established else _CAUSES.get(session.failure or BgpFailure.OTHER, _CAUSES[BgpFailure.OTHER])
+    )
     seen = "BGP is established; BFD is off on the router, or is blocked" if session.established else session.evidence
     why = f"peer {session.peer} (AS {session.peer_as}), local AS {session.local_as}: {seen}"
     return what, why, fixes.filled(todo, host=host, address=address, peer=session.peer, local_as=session.local_as)

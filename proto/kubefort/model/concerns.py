@@ -52,7 +52,7 @@ def of_host(host: HostOverview, now: float, version: str) -> Iterator[tuple[Conc
     if host.identity != "valid":
         yield Concern(Reason.IDENTITY_INVALID, host.identity), None
     elif not host.connected:
-        yield _ABSENT[host.power.absence] if host.power and host.power.absence else DISCONNECTED, None
+        yield _ABSENT.get(host.power.absence, DISCONNECTED) if host.power and host.power.absence else DISCONNECTED, None
     if host.power and host.connected:
         yield Concern(Reason.HOST_FENCED, "", "warning"), None
     elif host.power and host.power.refusal and host.power.refusal.reason not in _INTENDED:

@@ -35,7 +35,8 @@ class MissingData(Document, frozen=True, forbid_unknown_fields=False):
 
     @property
     def summary(self) -> str:
-        return f"the data of {self.directory} is missing: {_CAUSES[self.cause].format(mount=self.mount)}"
+        why = _CAUSES[self.cause].format(mount=self.mount) if self.cause in _CAUSES else self.cause
+        return f"the data of {self.directory} is missing: {why}"
 
     @property
     def loss(self) -> str:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
-from typing import Any, TypeVar
+from types import UnionType
+from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_origin
 
 import msgspec
 
@@ -39,27 +41,39 @@ def decode(data: bytes | str, kind: type[T], what: str) -> T:
 
 
 def decode_response(data: bytes, kind: type[T], what: str) -> T:
-    """Decode like `decode`, but ignore unknown fields: a coordinator can be newer than its client."""
+    """Decode like `decode`, but allow for a coordinator that is newer than its client.
+
+    Unknown fields are ignored. An unknown value of an enum or a Literal is kept as a plain string.
+    """
     with contextlib.suppress(InvalidInput):
         return decode(data, kind, what)
-    from msgspec import inspect
+    try:
+        return cast(T, _tolerant(decode(data, object, what), kind))
+    except (msgspec.ValidationError, TypeError, ValueError, RecursionError) as error:
+        raise InvalidInput(f"{what}: {error}") from error
 
-    return decode(msgspec.json.encode(_known(decode(data, object, what), inspect.type_info(kind))), kind, what)
+
+_fields = functools.cache(msgspec.structs.fields)
 
 
-def _known(value: Any, kind: Any) -> Any:
-    """Return JSON data without the fields that `kind`, a type of msgspec.inspect, does not have at any depth."""
-    if hasattr(kind, "types"):  # a union, which has at most one type for objects and one for arrays
-        return functools.reduce(_known, kind.types, value)
-    if hasattr(kind, "extra_json_schema"):  # an annotated type
-        return _known(value, kind.type)
-    if isinstance(value, dict) and hasattr(kind, "fields"):
-        fields = {each.encode_name: each.type for each in kind.fields}
-        return {name: _known(each, fields[name]) for name, each in value.items() if name in fields}
-    if isinstance(value, dict) and hasattr(kind, "value_type"):
-        return {name: _known(each, kind.value_type) for name, each in value.items()}
-    if isinstance(value, list) and hasattr(kind, "item_type"):
-        return [_known(each, kind.item_type) for each in value]
-    if isinstance(value, list) and len(value) == len(getattr(kind, "item_types", ())):
-        return [*map(_known, value, getattr(kind, "item_types", ()))]
-    return value
+def _tolerant(value: Any, kind: Any) -> Any:
+    """Convert JSON data to `kind`. Build what msgspec rejects from its parts: constructors check no types."""
+    try:
+        return msgspec.convert(value, kind, str_keys=True)
+    except msgspec.ValidationError:
+        origin, parts = get_origin(kind) or kind, get_args(kind)
+        if origin in (Union, UnionType, Annotated):
+            for each in parts[:1] if origin is Annotated else parts:
+                with contextlib.suppress(msgspec.ValidationError):
+                    return _tolerant(value, each)
+        elif isinstance(value, str) and (origin is Literal or isinstance(kind, enum.EnumType)):
+            return value
+        elif isinstance(value, dict) and hasattr(kind, "__struct_fields__"):
+            given = (each for each in _fields(kind) if each.encode_name in value)
+            return kind(**{each.name: _tolerant(value[each.encode_name], each.type) for each in given})
+        elif isinstance(value, dict) and origin is dict:
+            return {_tolerant(key, parts[0]): _tolerant(each, parts[1]) for key, each in value.items()}
+        elif isinstance(value, list) and origin in (list, tuple):
+            kinds = parts[:1] * len(value) if origin is list or parts[-1] is ... else parts
+            return origin(_tolerant(*each) for each in zip(value, kinds, strict=True))
+        raise

@@ -1,0 +1,66 @@
+"""kfctl shows the values of enums that only a newer coordinator knows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from kubefort.errors import InvalidInput
+from kubefort.model import document, fleet
+from kubefort.model.cluster import Cluster
+from kubefort.model.fixes import Fix
+from kubefort.model.health import ClusterHealth, Problem, Reason
+from kubefort.model.operation import PhaseState
+from kubefort.model.overview import FleetSummary, HostGroup, HostOverview, HostPower, Overview
+
+from tests.support.kfctl.cli import Kfctl
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+
+NEW: Any = "Novel"
+PROBLEM = Problem(NEW, "a new problem", fixes=(Fix(NEW, ("kfctl", "mend")),))
+OVERVIEW = Overview(
+    "9.9.9",
+    1000.0,
+    Cluster("v1.35.6", load_balancer=NEW),
+    hosts=(HostOverview("w1", "worker", "10.0.0.2", "node", 1, False, state=NEW, power=HostPower(NEW)),),
+    operations=(
+        operation(NEW, kind=NEW),
+        operation("running", "op-2", NEW, phases=(PhaseState("a", "A", NEW),)),
+        operation("failed", "op-3", NEW),
+    ),
+    health=ClusterHealth((PROBLEM, Problem(Reason.PENDING, "a known problem", severity=NEW))),
+    summary=FleetSummary(1, 1, {NEW: 1}),
+    groups=(HostGroup(NEW, "", "error", ("w1",)),),
+)
+
+
+def test_only_a_response_keeps_unknown_values() -> None:
+    data = document.encode(OVERVIEW)
+    found = document.decode_response(data, Overview, "it")
+    assert found == OVERVIEW
+    assert found.health is not None
+    assert found.health.problems[1].reason is Reason.PENDING
+    with pytest.raises(InvalidInput):
+        document.decode(data, Overview, "it")
+
+
+@pytest.mark.parametrize("data", [b'{"reason": 1, "message": ""}', b'{"reason": "Novel"}', b"[]"])
+def test_malformed_response_is_still_rejected(data: bytes) -> None:
+    with pytest.raises(InvalidInput):
+        document.decode_response(data, Problem, "it")
+
+
+@pytest.mark.parametrize("output", [(), ("-o", "json")])
+@pytest.mark.parametrize(("command", "shown"), [("doctor", "mend"), ("status", NEW), ("operation list", NEW)])
+def test_commands_show_them(
+    kfctl: Kfctl,
+    fake: FakeCoordinator,
+    monkeypatch: pytest.MonkeyPatch,
+    command: str,
+    shown: str,
+    output: tuple[str, ...],
+) -> None:
+    monkeypatch.setattr(fleet, "queried", lambda *_: OVERVIEW)
+    result = kfctl(*command.split(), *output)
+    assert shown in result.output
+    assert result.exit_code != 0 or command != "doctor"
