@@ -158,6 +158,7 @@ def test_all_hosts_are_lost_and_one_command_restores_the_cluster(operator: Opera
     operator.control_planes[:] = [new]
     with operator.steps.step("restore"):
         print(new.run(*restore, "--yes", timeout=600))
+    restores.confirm_operators(new)
     all_is_there(operator)
     names = {each["metadata"]["name"] for each in operator.get("configmaps")["items"]}
     assert names & {"last-write", "too-late"} == {"last-write"}

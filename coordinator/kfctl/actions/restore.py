@@ -105,7 +105,7 @@ class Restore:
             return await restore_facts.from_this_host(
                 error.message, self.options, self.request.lost, lambda: self._secret
             )
-        if overview.unconfirmed and overview.redacted and os.access(paths.DATABASE, os.W_OK):
+        if overview.operators_unconfirmed and overview.redacted and os.access(paths.DATABASE, os.W_OK):
             # The key in kfctl.json is from before the restore, so it can only read.
             if self.dry_run:
                 self._only_reads = True
@@ -244,6 +244,8 @@ class Restore:
 
 
 def _next_steps(facts: Served, request: Request, *, has_changed: bool) -> Iterator[str]:
+    if facts.operators_unconfirmed:
+        yield "to let the restored operators act again, run `kfctl restore` without a backup"
     if facts.diverged:
         yield "add any hosts that joined after the backup, and run `kfctl apply` with your current cluster.yaml"
         yield "then run `kfctl restore` without --yes, which offers to revert the hosts that still differ"

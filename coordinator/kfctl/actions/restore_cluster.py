@@ -273,6 +273,7 @@ async def finish(plan: RestorePlan, options: RestoreOptions, timeout: float, rep
     elif plan.workers:
         lines += [f"On each surviving worker:   kfctl address reconnect {address}"]
     lines += ["For each lost worker:       kfctl node remove HOST --force --no-drain"] if plan.workers else []
+    lines += ["Confirm who has access:     kfctl restore"]
     lines += ["Add hosts:                  kfctl token create --role control-plane|worker"]
     lines += ["Then save a new backup:     kfctl backup FILE"]
     if is_open:

@@ -3,8 +3,8 @@
     no coordinator serves                                   a coordinator serves
     ├─ an earlier restore is unfinished → continue it       ├─ its state is from a backup → confirm
     ├─ this host has a replica          → take-over         ├─ etcd has no quorum         → restore-etcd
-    ├─ a control-plane host survives    → coordinator       └─ a host has diverged        → sync
-    └─ none survives                    → cluster
+    ├─ a control-plane host survives    → coordinator       ├─ only its operators wait    → confirm
+    └─ none survives                    → cluster           └─ a host has diverged        → sync
 
 A step never goes on without a host that the operator has not named as lost. It never uses a backup if a replica
 survives, and it uses a snapshot only if the operator has named one.
@@ -129,6 +129,7 @@ class Served:
     snapshots: tuple[str, ...] = ()
     newest_snapshot: str = ""
     unfinished: OperationState | None = None
+    operators_unconfirmed: bool = False
 
     @property
     def silent(self) -> list[str]:
@@ -273,6 +274,9 @@ def _with_one(facts: Served, request: Request, done: set[Action]) -> Step | Refu
     if not done & {"resume", "restore-etcd"} and (found := _etcd(facts, request, done)):
         blocking = [each.name for each in facts.control_planes if each.name in facts.diverged]
         return _sync(blocking[0]) if blocking and isinstance(found, Step) else found
+    # Never as a side effect, also not of a script that repeats the restore of the cluster.
+    if facts.operators_unconfirmed and not done and not request.backup:
+        return Step("confirm", "Confirm the restored operators")
     # After any other step, the operator first gets the chance to give the coordinator what the hosts have.
     # That chance must also survive a script that runs the same command again.
     return _sync(facts.diverged[0]) if facts.diverged and done <= {"sync"} and not request.yes else None

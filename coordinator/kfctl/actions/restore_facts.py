@@ -49,6 +49,7 @@ async def from_coordinator(client: Client) -> Served:
         has_quorum=_has_quorum(members, planes),
         connected=tuple(each.name for each in hosts if each.connected),
         unconfirmed=overview.unconfirmed,
+        operators_unconfirmed=overview.operators_unconfirmed,
         diverged=tuple(each.name for each in hosts if each.diverged and each.connected),
         external_etcd=bool(overview.cluster.external_etcd),
         data_problem=overview.data_problem,

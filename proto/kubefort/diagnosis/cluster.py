@@ -71,11 +71,18 @@ def _coordinator(overview: Overview) -> Iterator[Problem]:
         yield Problem(
             Reason.NO_CLUSTER, "no cluster exists yet", "", (fixes.by_hand("", "kfctl", "init", "--bundle", "DIR"),)
         )
+    if not overview.unconfirmed and not overview.operators_unconfirmed:
+        return
+    own = next((each.name for each in overview.hosts if each.address == overview.address), overview.address)
+    todo = (fixes.kfctl("restore", host=own),)
     if overview.unconfirmed:
         what = "the restored coordinator state has not been confirmed"
         why = "until then, no etcd snapshots are saved, nothing is repaired, and Service addresses are not updated"
-        own = next((each.name for each in overview.hosts if each.address == overview.address), overview.address)
-        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, (fixes.kfctl("restore", host=own),))
+        yield Problem(Reason.RESTORE_NOT_CONFIRMED, what, why, todo)
+    else:
+        what = "the operators are from a backup, and have not been confirmed"
+        why = "until then, they can only read, and only one coordinator runs; first revoke those who have left since"
+        yield Problem(Reason.OPERATORS_NOT_CONFIRMED, what, why, todo, severity="warning")
 
 
 def _etcd_data(overview: Overview) -> Iterator[Problem]:

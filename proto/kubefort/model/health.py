@@ -144,6 +144,7 @@ class Reason(enum.StrEnum):
     # Of the whole cluster; see kubefort.diagnosis.
     NO_CLUSTER = "NoCluster"
     RESTORE_NOT_CONFIRMED = "RestoreNotConfirmed"
+    OPERATORS_NOT_CONFIRMED = "OperatorsNotConfirmed"
     OPERATION_FAILED = "OperationFailed"
     OPERATION_PAUSED = "OperationPaused"
     OPERATION_WAITING = "OperationWaiting"

@@ -155,6 +155,7 @@ class ConfigureArguments(RolloutOptions, frozen=True):
         nodes: Label and taint changes by host name.
         fields: New values, as JSON data, of the fields of Cluster that change "at-once" or in a "rollout".
         kubelets: New kubelet settings of single hosts, by host name.
+        removed_sans: SANs to take out of the API server certificates.
     """
 
     components: dict[str, ComponentSettings] = {}
@@ -163,6 +164,7 @@ class ConfigureArguments(RolloutOptions, frozen=True):
     nodes: dict[str, NodeChange] = {}
     fields: dict[str, object] = {}
     kubelets: dict[str, HostKubelet] = {}
+    removed_sans: tuple[str, ...] = ()
 
 
 class LoadBalancerArguments(RolloutOptions, frozen=True):

@@ -220,6 +220,7 @@ class Overview(Document, frozen=True):
         health: The result of a health check, if the caller requested one.
         redacted: The caller is not an admin, so `cluster` lacks the settings that can hold a secret.
         unconfirmed: The state is from a backup, and waits for an operator to confirm it with `kfctl restore`.
+        operators_unconfirmed: The operators are from a backup, and only read until root runs `kfctl restore`.
         data_problem: How the data in etcd differs from what the coordinator last saw there, or "".
         moved: The coordinator's host had another address before, which some agents may still use.
     """
@@ -250,6 +251,7 @@ class Overview(Document, frozen=True):
     data_problem: str = ""
     store_wait: str = ""
     rolling_back: bool = False
+    operators_unconfirmed: bool = False
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

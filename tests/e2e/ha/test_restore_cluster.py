@@ -12,7 +12,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.restores import back_up, connected, prepare_new_host
+from tests.support.cluster.restores import back_up, confirm_operators, connected, prepare_new_host
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -39,6 +39,7 @@ def is_restored(operator: Operator) -> None:
     host = operator.first
     assert host.run("kubectl", "get", "secrets", "-o", "jsonpath={.items[*].data.word}") == "a2VwdA=="
     operator.retry("every host is connected", lambda: connected(host) == {each.name for each in operator.hosts}, 180)
+    confirm_operators(host)
     checks.cluster_works(operator)
     checks.nothing_to_change(operator)
     operator.retry("the cluster is healthy", lambda: host.run("kfctl", "status"), 120)

@@ -10,7 +10,7 @@ from tests.lab import Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import dead_host
 from tests.support.cluster.operator import Operator
-from tests.support.cluster.restores import back_up, prepare_new_host
+from tests.support.cluster.restores import back_up, confirm_operators, prepare_new_host
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
@@ -26,6 +26,7 @@ def test_applications_survive_the_host_that_the_cluster_was_restored_on(lab: Lab
     restore = prepare_new_host(operator, first, backup, *operator.control_planes)
     operator.control_planes[:] = [first]
     print(first.run(*restore, "--yes", timeout=600))
+    confirm_operators(first)
     for host in others:
         operator.install_on(host)
         operator.join(host)

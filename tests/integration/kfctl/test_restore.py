@@ -197,6 +197,17 @@ async def test_root_gets_a_new_key_if_its_own_is_from_the_backup(shell: Shell, m
     assert (await shell.restore("--yes"))[:2] == (0, ["confirm"])
 
 
+async def test_the_operators_of_a_restored_cluster_are_confirmed_only_on_request(shell: Shell) -> None:
+    records = shell.world.coordinator.records
+    admit_root(shell.world)
+    shell.world.coordinator.publisher.update_cluster(operators_unconfirmed=True)
+    assert (await shell.restore("--snapshot=good", "--discard-current-data", "--dry-run"))[:2] == (0, ["restore-etcd"])
+    assert (await shell.restore(input="n\n"))[:2] == (1, ["confirm"])
+    assert records.are_operators_unconfirmed()
+    assert (await shell.restore(input="y\n"))[:2] == (0, ["confirm"])
+    assert not records.are_operators_unconfirmed()
+
+
 async def test_a_restore_of_a_snapshot_continues_after_a_failure(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object) -> None:
         raise Refused("disk full")

@@ -39,6 +39,13 @@ def prepare_new_host(operator: Operator, host: Host, backup: Path, *lost: Host) 
     return prepare_restore(operator, host, backup, *lost)
 
 
+def confirm_operators(host: Host) -> None:
+    """End the restore of a whole cluster, after which only root on the new host acts."""
+    doctor = ("kfctl", "doctor", "-o", "json")
+    assert "OperatorsNotConfirmed" in host.run_coded(*doctor, check=False, timeout=120)[1]
+    print(host.run("kfctl", "restore", "--yes", timeout=120))
+
+
 def connected(host: Host) -> set[str]:
     """Return the names of the hosts that are connected to the coordinator on `host`."""
     return {each["name"] for each in json.loads(host.run("kfctl", "nodes", "-o", "json")) if each["connected"]}

@@ -97,14 +97,13 @@ def role_of(caller: Caller, records: Records) -> OperatorRole | None:
     operator = records.operator(caller.name) if caller.organization == identity.OPERATORS else None
     if operator is None or caller.key not in operator.key_hashes:
         return None
-    is_trusted = operator.keeps_role or caller.key == operator.local_key
-    return operator.role if is_trusted or not records.is_unconfirmed() else "viewer"
+    return operator.role if caller.key == operator.local_key or not records.are_operators_unconfirmed() else "viewer"
 
 
 def require_role(caller: Caller, required: OperatorRole, what: str, records: Records) -> None:
     """Raise Refused unless the caller has at least the role `required`. `what` names the request."""
     if not includes(role := role_of(caller, records), required):
-        if records.is_unconfirmed():
+        if records.are_operators_unconfirmed():
             hint = f"run `kfctl restore` as root on the coordinator's host, {records.settings().address}"
             raise Refused(f"{what} is refused: only root may act until the restored state is confirmed", hint)
         raise Refused(

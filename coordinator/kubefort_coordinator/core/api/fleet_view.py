@@ -146,6 +146,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         upgrading_to=record.upgrade.new if record and record.upgrade and not record.upgrade.done else "",
         rolling_back=bool(record and record.upgrade and record.upgrade.rollback and not record.upgrade.done),
         unconfirmed=coordinator.records.is_unconfirmed(),
+        operators_unconfirmed=coordinator.records.are_operators_unconfirmed(),
         data_problem=record.data_problem if record else "",
         store=coordinator.store_kind,
         address=coordinator.records.settings().address,

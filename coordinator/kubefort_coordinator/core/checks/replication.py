@@ -38,6 +38,8 @@ def blocker(coordinator: Coordinator) -> str:
         return f"{MIN_CONTROL_PLANES} control-plane hosts (found {len(planes)})"
     if coordinator.records.settings().address not in [host.address for host in planes]:
         return "the coordinator to run on a control-plane host"
+    if coordinator.records.are_operators_unconfirmed():  # with several coordinators, root can get no key that acts
+        return "root to confirm the restored operators with `kfctl restore`"
     stacked = not coordinator.records.require_cluster().cluster.external_etcd
     for host in planes:
         if coordinator.sessions.session(host.name).connections <= 0:

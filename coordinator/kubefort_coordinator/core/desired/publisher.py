@@ -50,7 +50,7 @@ _NOT_FOR_WORKERS = {
     for name in (
         *("expected", "bootstrapped", "node_metadata", "overrides", "upgrade", "restarts", "health_baseline"),
         *("vip_keys", "vip_send_key", "vip_auth", "vip_holder", "vip_rotated", "other_vips", "renew_before"),
-        *("etcd_token", "restored", "unconfirmed", "reverted_term"),
+        *("etcd_token", "restored", "unconfirmed", "operators_unconfirmed", "reverted_term", "endpoint_sans"),
         *("revision", "revision_time", "data_id", "data_problem", "core_objects"),
     )
 }

@@ -70,7 +70,10 @@ class Changes:
                 self.note_each(f"{path}.{each.encode_name}", getattr(old, each.name), getattr(new, each.name))
         elif isinstance(old, dict) and isinstance(new, dict):
             for key in {**old, **new}:
-                self.note_each(f"{path}.{key}", old.get(key), new.get(key))
+                if old.get(key) is None and new.get(key) is None:  # `null` removes a default, unlike an omission
+                    self.note(f"{path}.{key}", *(None if key in each else "(not set)" for each in (old, new)))
+                else:
+                    self.note_each(f"{path}.{key}", old.get(key), new.get(key))
         else:
             self.note(path, msgspec.to_builtins(old), msgspec.to_builtins(new))
 
@@ -224,10 +227,12 @@ def _configure(
             components[name] = new
     names = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
     found.differences += [f"certSans: add {name}" for name in names]
+    gone = tuple(name for name in cluster.cert_sans if file.complete and name not in file.cert_sans)
+    found.differences += [f"certSans: remove {name}" for name in gone]
     nodes = dict(_nodes(found, members, file, named))
     fields = dict(_fields(found, cluster, members, file, named))
     kubelets = dict(_kubelets(found, members, file, named))
-    arguments = ConfigureArguments(components, modes, names, nodes, fields=fields, kubelets=kubelets)
+    arguments = ConfigureArguments(components, modes, names, nodes, fields=fields, kubelets=kubelets, removed_sans=gone)
     if arguments != ConfigureArguments():
         found.operations.append(("configure", arguments))
 

@@ -19,7 +19,7 @@ from msgspec.structs import fields, replace
 from kubefort_coordinator.core.desired.load_balancers import kind_of
 from kubefort_coordinator.core.util.text import format_names
 
-_KEY_LISTS = ("trustedKeys", "etcdSnapshots.recipients")
+_KEY_LISTS = ("certSans", "trustedKeys", "etcdSnapshots.recipients")
 
 
 def with_kept_hosts(running: ClusterFile, file: ClusterFile) -> tuple[ClusterFile, list[str]]:
@@ -56,11 +56,36 @@ def with_run_modes(file: ClusterFile) -> ClusterFile:
     return replace(file, hosts=tuple(map(entry, file.hosts)))
 
 
-def kept_names(cluster: Cluster, file: ClusterFile, named: Named) -> list[str]:
-    """Return a line for the names that stay in `certSans`, apart from the addresses that the cluster uses now."""
-    used = {split_endpoint(cluster.endpoint)[0], cluster.vip.address if cluster.vip else "", *file.cert_sans}
-    names = [each for each in cluster.cert_sans if each not in used] if "certSans" in named else []
-    return [f"certSans {format_names(names, 20)}: clients may use them"] if names else []
+def with_kept_names(
+    cluster: Cluster, endpoint_sans: Collection[str], file: ClusterFile, named: Named
+) -> tuple[ClusterFile, list[str]]:
+    """Return the file with the names that stay in `certSans` although it lacks them, and a line for them.
+
+    A complete file removes a name unless that is or was an address of the API. Those that remain in use get no line.
+    """
+    now, given = _api_addresses(cluster), _api_addresses(file)
+    names = [each for each in cluster.cert_sans if each not in file.cert_sans]
+    if file.complete:
+        names = [each for each in names if each in {*endpoint_sans, *now, *given}]
+    in_use = given if file.complete and (file.endpoint or file.vip or cluster.vip) else now
+    former = [each for each in names if each not in in_use] if file.complete or "certSans" in named else []
+    why = "clients may still use these addresses of the API" if file.complete else "only a complete file removes a name"
+    lines = [f"certSans {format_names(former, 20)}: {why}"] if former else []
+    return replace(file, cert_sans=(*file.cert_sans, *names)), lines
+
+
+def _api_addresses(settings: Cluster) -> set[str]:
+    endpoint = split_endpoint(settings.endpoint)[0] if settings.endpoint else ""
+    return {endpoint, settings.vip.address if settings.vip else ""}
+
+
+def kept_run_modes(cluster: Cluster, file: ClusterFile) -> list[str]:
+    """Return a line for each load balancer that a complete file does not use, and gives another run mode."""
+    return [
+        f"components.{name}.runMode: it changes only while {name} is the load balancer"
+        for name in BALANCERS
+        if name != kind_of(file.load_balancer) and file.component(name).run_mode != cluster.component(name).run_mode
+    ]
 
 
 def removals(running: ClusterFile, file: ClusterFile, written: Named, secrets: Collection[str]) -> list[str]:
@@ -74,7 +99,7 @@ def removals(running: ClusterFile, file: ClusterFile, written: Named, secrets: C
         name: replace(file.component(name), run_mode=each.run_mode) if name in idle else file.component(name)
         for name, each in running.components.items()
     }
-    new = replace(file, kubernetes_version=running.kubernetes_version, cert_sans=running.cert_sans)
+    new = replace(file, kubernetes_version=running.kubernetes_version)
     lines = []
     for path, old in _lost("", running, replace(new, components=components), written):
         text = document.encode(old)

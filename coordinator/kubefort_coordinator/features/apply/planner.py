@@ -70,15 +70,16 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
     named = loader.explicit_settings(arguments.content, arguments.name)
     effective, hosts = in_effect(cluster, coordinator.hosts.members())
+    file, names = omissions.with_kept_names(cluster, coordinator.records.require_cluster().endpoint_sans, file, named)
     removals, kept = list[str](), list[str]()
     if file.complete:
         running, (written, reasons) = as_file(effective, hosts), loader.with_kept(named, cluster)
         file, kept = omissions.with_kept_hosts(running, file)
-        kept = [*(f"{path}: {why}" for path, why in reasons), *kept]
+        kept = [*(f"{path}: {why}" for path, why in reasons), *kept, *omissions.kept_run_modes(cluster, file)]
         stored = addon_files.with_stored(file, arguments.stored)
         removals = omissions.removals(running, stored, written, secret_values(coordinator))
         file, named = omissions.with_run_modes(file), complete.everything({**written, "hosts": file.hosts}, cluster)
-    kept += omissions.kept_names(cluster, file, named)
+    kept += names
     found = changes(effective, hosts, file, named)
     if any(isinstance(each, ConfigureArguments) for _, each in found.operations):  # also forget the dropped flags
         found = changes(cluster, coordinator.hosts.members(), file, named)

@@ -106,7 +106,7 @@ def restore(found: Mapping[str, bytes], directory: Path, address: str) -> str:
 def roll_back(directory: Path) -> None:
     """Return to the state from before a migration, if the self-upgrade that migrated it is being rolled back.
 
-    That copy is restored like a backup, but operators keep their roles. Any other state that is too new is left alone,
+    That copy is restored like a backup, but root keeps its key. Any other state that is too new is left alone,
     because the copy may be old.
     """
     database, copy = directory / RECORD, directory / paths.BEFORE_MIGRATION.name
@@ -138,12 +138,12 @@ def _as_restored(database: bytes, directory: Path, address: str, how: str, runni
             _supersede(coordinator, address, how, running)
             for token in records.tokens():  # it may have been used or deleted since
                 records.delete_token(token.id)
-            for operator in records.operators():  # even root's key may have been revoked since
-                records.put_operator(msgspec.structs.replace(operator, local_key="", keeps_role=bool(running)))
+            for operator in records.operators() if not running else ():  # even root's key may have been revoked since
+                records.put_operator(msgspec.structs.replace(operator, local_key=""))
             for addon in ADDON_TABLE.all(records):
                 ADDON_TABLE.put(records, msgspec.structs.replace(addon, from_backup=True))
             if (cluster := records.cluster()) is not None:
-                records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True))
+                records.put_cluster(msgspec.structs.replace(cluster, unconfirmed=True, operators_unconfirmed=True))
         return copy_database(Path(temporary) / RECORD)
 
 

@@ -268,7 +268,10 @@ class AddEndpointSANs(_EndpointPhase):
             {split_endpoint(each.endpoint)[0], *((each.vip.address,) if each.vip else ())}
             for each in (record.cluster, requested(coordinator, self.arguments))
         )
-        return await wait_for_sans(coordinator, old ^ new | ({LOOPBACK} if self.arguments.to == "local" else set()))
+        names = old ^ new | ({LOOPBACK} if self.arguments.to == "local" else set())
+        if not names <= {*record.endpoint_sans}:
+            coordinator.publisher.update_cluster(endpoint_sans=tuple(sorted(names.union(record.endpoint_sans))))
+        return await wait_for_sans(coordinator, names)
 
 
 async def wait_for_sans(coordinator: Coordinator, names: Iterable[str]) -> Outcome:

@@ -31,7 +31,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
-from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -74,7 +74,9 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
     components, modes, fields = arguments.components, arguments.run_modes, arguments.fields
     record = RecordSettings(components=components, run_modes=modes, fields=fields, skipped=arguments.skipped)
     at_once = _without_restart(arguments, coordinator)
-    others = components or modes or arguments.cert_sans or arguments.nodes or arguments.kubelets
+    others = (
+        components or modes or arguments.cert_sans or arguments.removed_sans or arguments.nodes or arguments.kubelets
+    )
     return (
         *((CheckBgp(arguments=arguments),) if fields.get("bgp") else ()),
         *(LabelNode(name, each) for name, each in arguments.nodes.items()),
@@ -86,6 +88,7 @@ def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Pha
         *((AdmitWorkloads(fields=fields),) if "control_plane_workloads" in fields else ()),
         *((record,) if components or modes or fields else ()),
         *((ReleaseTunnel(skipped=arguments.skipped),) if "bgp" in fields else ()),
+        *((RemoveCertSANs(names=arguments.removed_sans),) if arguments.removed_sans else ()),
         *((ApplyObjects(),) if others or fields.keys() != {"files"} else ()),  # no object describes the files
         *((ApplyCoreComponents(), WaitForKubeProxy()) if ADDONS & _affected(arguments) else ()),
     )
@@ -164,7 +167,8 @@ def _affected(arguments: ConfigureArguments) -> set[str]:
 def _changed(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_run_modes(with_settings(cluster, arguments.components), arguments.run_modes)
     changed = with_fields(changed, arguments.fields)
-    return msgspec.structs.replace(changed, cert_sans=(*cluster.cert_sans, *arguments.cert_sans))
+    kept = (name for name in cluster.cert_sans if name not in arguments.removed_sans)
+    return msgspec.structs.replace(changed, cert_sans=(*kept, *arguments.cert_sans))
 
 
 def check(arguments: ConfigureArguments, coordinator: Coordinator, version: str = "") -> None:
@@ -263,7 +267,7 @@ class CheckBgp(Phase):
 
 @dataclass(frozen=True)
 class AddCertSANs(Phase):
-    """Add SANs to the API server certificates. Existing SANs are kept, because clients may use them."""
+    """Add SANs to the API server certificates."""
 
     names: tuple[str, ...] = ()
     name: ClassVar[str] = "add-cert-sans"
@@ -275,6 +279,27 @@ class AddCertSANs(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         return await wait_for_sans(coordinator, self.names)
+
+
+@dataclass(frozen=True)
+class RemoveCertSANs(Phase):
+    """Have the API server certificates issued again without some SANs. A host that is away follows when it returns."""
+
+    names: tuple[str, ...] = ()
+    name: ClassVar[str] = "remove-cert-sans"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Remove {', '.join(self.names)} from the API server certificates"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster = coordinator.records.require_cluster().cluster
+        kept = tuple(name for name in cluster.cert_sans if name not in self.names)
+        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=kept))
+        names = (host.name for host in coordinator.hosts.control_planes())
+        present = (name for name in names if not coordinator.sessions.disconnected_for(name))
+        return wait_for_all([host_health.not_converged(coordinator, name) for name in present], 1.0)
 
 
 @dataclass(frozen=True)

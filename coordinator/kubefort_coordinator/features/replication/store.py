@@ -48,6 +48,8 @@ def check(arguments: StoreArguments, coordinator: Coordinator) -> None:
     if arguments.to == "etcd":
         planes, own = coordinator.hosts.control_planes("node"), coordinator.records.settings().address
         require_three_control_planes(len(planes))
+        if coordinator.records.are_operators_unconfirmed():
+            raise Refused("the restored operators have not been confirmed", "run `kfctl restore` first")
         if own not in [host.address for host in planes]:
             raise Refused(
                 f"the coordinator at {own} does not run on a control-plane host",

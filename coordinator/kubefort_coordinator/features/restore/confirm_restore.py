@@ -1,4 +1,4 @@
-"""The confirm-restore operation: an operator accepts the state from a backup, and automatic operations start again."""
+"""The confirm-restore operation: root accepts the state from a backup, and the operators that it has."""
 
 from __future__ import annotations
 
@@ -30,9 +30,25 @@ class ConfirmRestore(Phase):
         return "Allow automatic snapshots, repairs and reboots again"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        with coordinator.publisher.transaction():
-            keys.mark_exposed(coordinator)
-            coordinator.publisher.update_cluster(unconfirmed=False)
+        if coordinator.records.is_unconfirmed():
+            with coordinator.publisher.transaction():
+                keys.mark_exposed(coordinator)
+                coordinator.publisher.update_cluster(unconfirmed=False)
+        return DONE
+
+
+@dataclass(frozen=True)
+class ConfirmOperators(Phase):
+    """End the time in which only root acts. The restore of a whole cluster leaves this to a command of its own."""
+
+    name: ClassVar[str] = "confirm-operators"
+
+    @property
+    def title(self) -> str:
+        return "Give the operators their roles again"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.publisher.update_cluster(operators_unconfirmed=False)
         return DONE
 
 
@@ -57,6 +73,8 @@ def warnings(_: ConfirmRestoreArguments, coordinator: Coordinator) -> tuple[str,
         )
     if away := [host.name for host in hosts if not coordinator.sessions.session(host.name).connections]:
         found.append(f"these hosts are not connected: {format_names(away, LISTED_HOSTS)}; wait unless they are lost")
+    if not records.is_unconfirmed():  # the rest is in effect already
+        return tuple(found)
     if addons := [each.name for each in records.require_cluster().cluster.all_addons]:
         found.append(
             f"the backup has these add-ons: {', '.join(addons)}; "
@@ -75,7 +93,9 @@ OPERATION_TYPE = OperationType(
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",
     hosts=lambda arguments: (),
-    phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore()),
-    satisfied=lambda arguments, coordinator: not coordinator.records.is_unconfirmed(),
+    phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore(), ConfirmOperators()),
+    satisfied=lambda arguments, coordinator: (
+        not (coordinator.records.is_unconfirmed() or coordinator.records.are_operators_unconfirmed())
+    ),
     warnings=warnings,
 )

@@ -357,7 +357,7 @@ def _consequences(
         yield f"these workers stay, and have access: {format_names(workers, 20)}"
     if away := [each.name for each in coordinator.hosts.members() if each.left_behind]:
         yield f"these workers are on another subnet, and get pod routes when they connect: {format_names(away, 20)}"
-    yield f"these operators have access, even if you revoked them later: {operators_with_access(coordinator)}"
+    yield f"these operators can read, and act once you confirm them: {operators_with_access(coordinator)}"
     address = canonical(split_endpoint(cluster.endpoint)[0])
     if address not in map(canonical, (host.address, cluster.vip.address.partition("/")[0] if cluster.vip else "")):
         yield f"you must point the endpoint {cluster.endpoint} at {host.address}, or pass --endpoint"

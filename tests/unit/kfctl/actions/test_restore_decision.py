@@ -83,6 +83,17 @@ CASES: dict[str, tuple[Facts, Request, str]] = {
     "unconfirmed": (served(UP, UP, REVOKED, unconfirmed=True), Request(), "confirm"),
     "unconfirmed, a host is off": (served(UP, UP, OFF, unconfirmed=True), Request(), "NotAnswering"),
     "unconfirmed, no quorum": (replace(ALONE, unconfirmed=True), Request(lost=GONE), "confirm"),
+    "operators wait": (replace(HEALTHY, operators_unconfirmed=True), Request(), "confirm"),
+    "operators wait, and a script repeats the restore": (
+        replace(HEALTHY, operators_unconfirmed=True),
+        Request(BACKUP, NAMES, yes=True),
+        "nothing",
+    ),
+    "operators wait, and etcd is rolled back": (
+        replace(HEALTHY, operators_unconfirmed=True),
+        Request(snapshot="good", discard=True),
+        "restore-etcd",
+    ),
     "diverged": (replace(HEALTHY, diverged=("cp2", "w1")), Request(), "sync cp2"),
     "diverged, in a script": (replace(HEALTHY, diverged=("cp2", "w1")), Request(yes=True), "nothing"),
     "one diverged host": (replace(HEALTHY, diverged=("cp2", "w1")), Request(sync="w1"), "sync w1"),

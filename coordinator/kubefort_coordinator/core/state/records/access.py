@@ -163,6 +163,10 @@ class Records:
         """Return whether the state is from a backup, and still waits for an operator to confirm it."""
         return (record := self.cluster()) is not None and record.unconfirmed
 
+    def are_operators_unconfirmed(self) -> bool:
+        """Return whether the operators are from a backup. This outlasts `is_unconfirmed` if the cluster is restored."""
+        return (record := self.cluster()) is not None and record.operators_unconfirmed
+
     def require_confirmed(self) -> None:
         """Raise Refused if `is_unconfirmed`."""
         if self.is_unconfirmed():

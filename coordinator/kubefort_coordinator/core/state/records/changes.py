@@ -67,7 +67,9 @@ class ClusterChanges(TypedDict, total=False):
     overrides: dict[str, str]
     service_keys: ServiceKeys
     unconfirmed: bool
+    operators_unconfirmed: bool
     reverted_term: int
+    endpoint_sans: tuple[str, ...]
     tunnel: TunnelUse
     core_objects: tuple[str, ...]
     removed_gates: dict[str, int]

@@ -229,6 +229,8 @@ class ClusterRecord(Document, frozen=True):
         health_baseline: What the gates of planned maintenance compare with; see kubefort_coordinator.core.rollout.gate.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.core.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
+        operators_unconfirmed: The operators are from a backup, and only read until root has confirmed them.
+        endpoint_sans: The `cert_sans` that have been an endpoint or a virtual IP. No omission removes them.
         reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
         core_objects: The objects that the cluster is known to have had; see features.addons.own_objects.
         removed_gates: The feature gates that hosts omit; see kubefort.model.removed_flags.Gates.
@@ -268,6 +270,8 @@ class ClusterRecord(Document, frozen=True):
     tunnel: TunnelUse = ""
     core_objects: tuple[str, ...] = ()
     removed_gates: dict[str, int] = {}
+    operators_unconfirmed: bool = False
+    endpoint_sans: tuple[str, ...] = ()
 
     @property
     def in_effect(self) -> Cluster:
@@ -391,7 +395,6 @@ class OperatorRecord(Document, frozen=True):
     """An operator, and the hashes of the public keys that the operator may authenticate with.
 
     `local_key` is the newest of them that root has issued on the coordinator's host, since the last restore.
-    `keeps_role`: the last restore only rolled back a self-upgrade, so all keys work before it is confirmed.
     """
 
     name: str
@@ -399,7 +402,6 @@ class OperatorRecord(Document, frozen=True):
     role: OperatorRole = "viewer"
     created_by: str = ""
     local_key: str = ""
-    keeps_role: bool = False
 
 
 class TokenRecord(Document, frozen=True):

@@ -14,7 +14,7 @@ from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model.addons import API_HOST, Addon
 from kubefort.model.cluster import VirtualIP
-from kubefort.model.operation import ApplyArguments, LoadBalancerArguments, OperationState, Plan
+from kubefort.model.operation import ApplyArguments, ConfigureArguments, LoadBalancerArguments, OperationState, Plan
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import BgpSession, BgpStatus, Check, Facts, NodeStatus
 from kubefort_coordinator.core.api import claims
@@ -22,6 +22,8 @@ from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.state.records import ClusterRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
+from kubefort_coordinator.features.apply import view
+from kubefort_coordinator.features.apply.planner import plan as plan_file
 from kubefort_coordinator.features.reconfigure import load_balancer
 
 from tests.support.coordinator.crash_injection import Killer, live_through
@@ -211,6 +213,17 @@ async def test_an_add_on_with_the_api_address_follows_before_the_old_one_is_rele
     names = [getattr(each, "addon", each.name) for each in load_balancer.phases(arguments, coordinator)]
     assert names.index("switch-endpoint") < names.index("network") < names.index("stop-old-endpoint")
     assert "web" not in names
+
+
+async def test_a_complete_file_keeps_the_addresses_that_the_api_has_had(site: Site) -> None:
+    await site.apply(certSans=["own.example"])
+    await site.apply(vip={"address": A})
+    await site.apply(vip={"address": B})
+    coordinator = site.running.world.coordinator
+    data = view.of_cluster(coordinator) | {"certSans": []}
+    steps = plan_file(ApplyArguments("f", json.dumps(data).encode()), coordinator)
+    assert [step for _, step in steps.operations] == [ConfigureArguments(removed_sans=("own.example",))]
+    assert [(A in each, B in each) for each in steps.kept] == [(True, False)]
 
 
 async def test_a_worker_cannot_join_with_a_released_address_that_its_certificate_would_lack(site: Site) -> None:

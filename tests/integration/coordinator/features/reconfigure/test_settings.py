@@ -99,6 +99,10 @@ async def test_operation_waits_until_new_sans_are_served(running: Running, monke
     assert running.world.coordinator.records.require_cluster().cluster.cert_sans == ("*.example",)
     assert {*checked} == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
 
+    unwanted = ConfigureArguments(removed_sans=("*.example",))
+    assert (await running.end((await running.start("configure", unwanted)).id)).status == "succeeded"
+    assert {running.world.host_named(f"cp-{number}").specs[-1].cluster.cert_sans for number in (1, 2, 3)} == {()}
+
 
 async def test_deleting_coredns_is_announced(running: Running) -> None:
     await running.bootstrap((HostEntry("cp-1", "control-plane"),))

@@ -7,19 +7,26 @@ import time
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.model import document
 from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.cluster import Cluster, EtcdSnapshots, VirtualIP
 from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.host_files import secret_name, sources
-from kubefort.model.operation import ConfigureArguments
+from kubefort.model.operation import ConfigureArguments, StoreArguments
+from kubefort.model.overview import Overview
 from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import Facts
+from kubefort.v1 import control_pb2
+from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.pki import operators
+from kubefort_coordinator.core.state.records import Settings
 from kubefort_coordinator.core.state.records.documents import RebootState
 from kubefort_coordinator.core.util import disk_space, encryption
 from kubefort_coordinator.features.backups import (
@@ -39,8 +46,10 @@ from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.kinds import OPERATION_TYPES
-from tests.support.coordinator.restores import admit_root
+from tests.support.coordinator.operators import add_operator, status_of
+from tests.support.coordinator.restores import admit_root, confirm
 from tests.support.coordinator.running import CONTROL_PLANES, Running
+from tests.support.kfctl.fixes import findings
 from tests.support.servers import s3
 
 KEY = encryption.new_key()
@@ -108,6 +117,46 @@ async def test_the_new_host_replaces_the_control_plane(cluster: Running, name: s
     assert not coordinator.records.is_unconfirmed()
     with pytest.raises(Refused):
         OPERATION_TYPES["restore"].check(RestoreClusterArguments(name), coordinator)
+
+
+async def test_the_operators_of_a_restored_cluster_wait_for_root(cluster: Running) -> None:
+    async def may_act(who: Any) -> bool:
+        async with world.control(who) as stub:
+            status = await status_of(stub.CreateToken(control_pb2.CreateTokenRequest(role="control-plane")))
+        return status is grpc.StatusCode.OK
+
+    async def advice() -> list[Any]:
+        async with world.control(alice) as stub:
+            overview = document.decode(
+                (await stub.GetOverview(control_pb2.GetOverviewRequest())).overview, Overview, ""
+            )
+        return [(each.reason, each.severity) for each in findings(overview) if each.reason.endswith("NotConfirmed")]
+
+    world = cluster.world
+    alice, mallory = (add_operator(world, name, "admin") for name in ("alice", "mallory"))
+    await back_up(cluster)
+    await restore(cluster, await prepare(cluster))
+    assert not world.coordinator.records.is_unconfirmed(), "snapshots and repairs do not wait"
+    assert [await may_act(each) for each in (alice, mallory, world.operator)] == [False, False, True]
+    assert await advice() == [("OperatorsNotConfirmed", "warning")]
+    async with world.control(mallory) as stub:
+        confirmation = control_pb2.StartOperationRequest(kind="confirm-restore", arguments=b"{}")
+        assert await status_of(stub.StartOperation(confirmation)) is grpc.StatusCode.PERMISSION_DENIED
+    operators.set_role(world.coordinator.records, "mallory", None, force=False, dry_run=False)
+    assert (await confirm(cluster)).error == ""
+    assert (await may_act(alice), await may_act(mallory), await advice()) == (True, False, [])
+
+
+async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: Running) -> None:
+    """The key that root shares on several coordinators is in the backup too, so nobody could confirm there."""
+    coordinator = cluster.world.coordinator
+    coordinator.records.put_settings(Settings("192.0.2.1"))
+    before = replication.blocker(coordinator)
+    OPERATION_TYPES["store"].check(StoreArguments("etcd"), coordinator)
+    coordinator.publisher.update_cluster(operators_unconfirmed=True)
+    assert replication.blocker(coordinator) not in ("", before)
+    with pytest.raises(Refused):
+        OPERATION_TYPES["store"].check(StoreArguments("etcd"), coordinator)
 
 
 @pytest.mark.parametrize("removed", [False, True])

@@ -254,6 +254,8 @@ CLUSTER_VALUES: dict[str, Any] = {
     "service_keys": ServiceKeys(2),
     "unconfirmed": True,
     "reverted_term": 7,
+    "operators_unconfirmed": True,
+    "endpoint_sans": ("a.example",),
 }
 
 

@@ -24,11 +24,15 @@ from kubefort.model.operation import (
     ApplyArguments,
     ConfigureArguments,
     ConvertArguments,
+    LoadBalancerArguments,
     NodeChange,
     PowerSettingsArguments,
+    ServicePoolArguments,
+    StoreArguments,
 )
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.render import with_run_modes
 from kubefort_coordinator.core.engine.planner import Steps, start
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations import stored_files
@@ -36,6 +40,8 @@ from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import planner, view
+from kubefort_coordinator.features.reconfigure import load_balancer
+from kubefort_coordinator.features.reconfigure import settings as configure
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -348,7 +354,7 @@ def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator,
 COMPLETE = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
 KEPT = {
     *(KEYS[name] for name, setting in SETTINGS.items() if setting.change == "never"),
-    *("kubernetesVersion", "certSans", "trustedKeys", "files", "addons", "podNetworkManifests"),
+    *("kubernetesVersion", "trustedKeys", "files", "addons", "podNetworkManifests"),
 }
 
 
@@ -419,6 +425,105 @@ def test_reverting_a_commit_reverts_its_settings(coordinator: Coordinator) -> No
     ]
     with_secret = [each for each, line in zip(paths(steps.removals), steps.removals, strict=True) if each != line]
     assert with_secret == ["components.kube-apiserver.extraEnvs.A", "hosts.w1.bmc"]
+
+
+def without_one(data: Any) -> Iterator[Any]:
+    """Yield the JSON data once for each key and each list item in it, at any depth, without that one."""
+    if isinstance(data, dict):
+        for key, value in data.items():
+            yield {name: each for name, each in data.items() if name != key}
+            yield from (data | {key: each} for each in without_one(value))
+    elif isinstance(data, (list, tuple)):
+        for at, value in enumerate(data):
+            yield [*data[:at], *data[at + 1 :]]
+            yield from ([*data[:at], each, *data[at + 1 :]] for each in without_one(value))
+
+
+def outcome(coordinator: Coordinator, steps: Steps, wanted: Cluster) -> Cluster:
+    """Return the settings that the operations record."""
+    cluster, replace = coordinator.records.require_cluster().cluster, msgspec.structs.replace
+    for kind, step in steps.operations:
+        match step:
+            case ConfigureArguments():
+                cluster = configure._changed(step, cluster)
+            case ConvertArguments() if step.cluster_wide:
+                cluster = with_run_modes(cluster, dict.fromkeys(step.components, step.to))
+            case LoadBalancerArguments():
+                new = load_balancer.requested(coordinator, step)
+                cluster = replace(cluster, load_balancer=new.load_balancer, vip=new.vip, endpoint=new.endpoint)
+            case PowerSettingsArguments() if step.fencing:
+                cluster = replace(cluster, fencing=step.fencing)
+            case ServicePoolArguments():
+                cluster = replace(cluster, service_load_balancer=step.pool)
+            case StoreArguments():
+                cluster = replace(cluster, store=step.to)
+            case _ if kind == "addons":
+                cluster = replace(cluster, addons=wanted.addons, pod_network_manifests=wanted.pod_network_manifests)
+    return cluster
+
+
+def differing(path: str, old: Any, new: Any) -> Iterator[str]:
+    if isinstance(old, msgspec.Struct) and isinstance(new, msgspec.Struct):
+        for each in msgspec.structs.fields(old):
+            here = f"{path}.{each.encode_name}".removeprefix(".")
+            yield from differing(here, getattr(old, each.name), getattr(new, each.name))
+    elif path == "components":
+        for name in {**old, **new}:
+            yield from differing(f"{path}.{name}", *(each.get(name, ComponentSettings()) for each in (old, new)))
+    elif old != new:
+        yield path
+
+
+@pytest.mark.parametrize("key", KEYS.values())
+@pytest.mark.usefixtures("unchecked")
+def test_a_revert_of_any_field_happens_or_the_plan_says_why_not(coordinator: Coordinator, key: str) -> None:
+    """The earlier file has the default of the setting, or lacks one field or item of it."""
+    create(coordinator, **NEEDS.get(key, {}) if key != "podNetworkManifests" else {})
+    default = view.of_cluster(coordinator)[key]
+    create(coordinator, **{key: SAMPLES[key]}, **NEEDS.get(key, {}))
+    data, reverted = view.of_cluster(coordinator), 0
+    for earlier in (default, *without_one(data[key])):
+        text = json.dumps(data | {key: earlier}).encode()
+        try:
+            steps = planner.plan(ApplyArguments("f", text), coordinator)
+        except (InvalidInput, Refused):
+            continue
+        file = loader.parse(text, "f", coordinator.records.require_cluster().cluster)[0]
+        wanted = view.with_secrets(file, coordinator).cluster()
+        found = outcome(coordinator, steps, wanted)
+        wanted = msgspec.structs.replace(wanted, endpoint=wanted.endpoint or found.endpoint)
+        left = differing("", found, wanted)
+        assert [each for each in left if not each.startswith(tuple(paths(steps.kept)))] == [], earlier
+        assert bool(steps.operations) == bool(steps.differences)
+        reverted += bool(steps.operations)
+    if key == "endpoint":
+        assert found.endpoint != SAMPLES[key]
+    is_fixed = key in ("kubernetesVersion", "podNetworkManifests") or key in KEPT - {"trustedKeys", "files", "addons"}
+    assert reverted or is_fixed, "every earlier file was refused"
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_only_a_complete_file_removes_a_name_and_never_an_address_of_the_api(coordinator: Coordinator) -> None:
+    create(coordinator, endpoint="now.example:6443", certSans=["own.example", "former.example", "now.example"])
+    coordinator.publisher.update_cluster(endpoint_sans=("former.example",))
+    data = view.of_cluster(coordinator) | {"certSans": ["new.example"]}
+    steps = plan(coordinator, data)
+    assert configured(steps) == ConfigureArguments(cert_sans=("new.example",), removed_sans=("own.example",))
+    assert (paths(steps.unconfirmed), [each.split(":")[0] for each in steps.kept]) == (
+        ["certSans"],
+        ["certSans former.example"],
+    )
+    assert "now.example" in plan(coordinator, data | {"endpoint": "other.example:6443"}).kept[0]
+    assert configured(plan(coordinator, data | {"complete": False})).removed_sans == ()
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_a_revert_to_a_secret_that_is_gone_is_refused(coordinator: Coordinator) -> None:
+    create(coordinator, components={"kube-apiserver": {"extraEnvs": {"A": SECRET}}})
+    committed = view.of_cluster(coordinator)
+    create(coordinator)
+    with pytest.raises(InvalidInput, match=r"^components\.kube-apiserver\.extraEnvs\.A: "):
+        plan(coordinator, committed)
 
 
 @pytest.mark.usefixtures("unchecked")

@@ -252,7 +252,7 @@ def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration
     assert (records.require_cluster().term > 0, records.is_unconfirmed()) == (True, True)
     assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
     admin = Caller(identity.OPERATORS, "alice", "", "key")
-    assert authorization.role_of(admin, records) == "admin"
+    assert authorization.role_of(admin, records) == "viewer", "she may have been revoked since the migration"
     assert b"the new format" in (migrated / backup_file.MIGRATED).read_bytes()
 
 
