@@ -148,7 +148,7 @@ async def test_the_operators_of_a_restored_cluster_wait_for_root(cluster: Runnin
 
 
 async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: Running) -> None:
-    """The key that root shares on several coordinators is in the backup too, so nobody could confirm there."""
+    """The key that root shares on several coordinators is in the backup too, so root could not confirm there."""
     coordinator = cluster.world.coordinator
     coordinator.records.put_settings(Settings("192.0.2.1"))
     before = replication.blocker(coordinator)
