@@ -211,7 +211,7 @@ class Problem(AgentReport, frozen=True):
     detail    the cause, such as a pod's state and its last log line
     fixes     what to do: at least one of them, the least harmful first and the destructive ones last
     hosts     the affected hosts; empty if the problem concerns the whole cluster
-    subject   the component, check, certificate, kind of operation or Service (namespace/name) that has the problem, if any
+    subject   the component, check, certificate, operation kind or Service (namespace/name) with the problem, if any
     """
 
     reason: Reason
