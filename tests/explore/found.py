@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 RESTORE = "kfctl restore --snapshot NEWEST --discard-current-data"
 UPGRADE = "kfctl upgrade apply v1.35.6"
+ETCD_FLAG = 'apply {"components": {"etcd": {"extraArgs": {"quota-backend-bytes": "4000000000"}}}}'
 WAITS = "waits until the operations have ended"
 
 
@@ -33,6 +34,12 @@ FOUND = {
     ),
     "an upgrade waits for pods that have no node": Case(1, (UPGRADE, "lose w2", "lose w1"), "--ignore-gates=pods"),
     "the only member exits at the new version": Case(1, ("break-new etcd cp1", UPGRADE), "kfctl upgrade rollback"),
+    "all members exit because of a flag": Case(
+        3, (ETCD_FLAG, "settle", *(f"break-flags etcd cp{n}" for n in (1, 2, 3))), "EtcdQuorumLost: apply"
+    ),
+    "two members exit because of a flag": Case(
+        3, (ETCD_FLAG, "settle", "break-flags etcd cp1", "break-flags etcd cp3"), "EtcdQuorumLost: apply"
+    ),
     "a restore brings back the node of a removed host": Case(
         3, ("kfctl node remove w2", "settle", RESTORE), "kubectl delete node w2"
     ),
@@ -70,7 +77,7 @@ FOUND = {
     "members join while a change of etcd is paused": Case(
         1,
         (
-            'apply {"components": {"etcd": {"extraArgs": {"quota-backend-bytes": "4000000000"}}}}',
+            ETCD_FLAG,
             *("kfctl operation pause configure-3", "settle", "join n3 control-plane", "join n4 control-plane"),
         ),
         "OperationPaused: kfctl operation resume",

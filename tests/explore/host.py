@@ -59,6 +59,7 @@ class Host:
         lost: The machine can never start again.
         broken: The components that exit until a person repairs them.
         bad_releases: Component → the releases at which it exits.
+        bad_flags: Component → the extra flags with which it exits.
         heard: When the kubelet last reached an API server, as long as it does not now.
     """
 
@@ -79,6 +80,7 @@ class Host:
     token: str = ""
     broken: set[str] = field(default_factory=set)
     bad_releases: dict[str, set[str]] = field(default_factory=dict)
+    bad_flags: dict[str, dict[str, str]] = field(default_factory=dict)
     is_registered: bool = False
     heard: float | None = None
 
@@ -366,6 +368,8 @@ class Agent:
             return f"{name}: segmentation violation"
         if BAD_VALUE in host.applied.running.cluster.component(name).extra_args.values():
             return f'Error: invalid argument "{BAD_VALUE}" for "--event-ttl" flag'
+        if host.bad_flags.get(name, {}).items() & host.applied.running.cluster.component(name).extra_args.items():
+            return f"{name}: cannot start with these flags"
         if name != ETCD:
             return ""
         assert host.applied.etcd is not None

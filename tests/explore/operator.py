@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -118,6 +119,10 @@ class Operator:
             for component in (each for each in COMPONENTS if each in words):
                 if component in host.broken or (component != ETCD and component in host.bad_releases):
                     return f"repair {component} {host.name}"
+        if fix.arguments == ("kfctl", "config", "edit") and "extraArgs" in words:
+            bad = {name for host in simulation.hosts for name in host.bad_flags if name in words and name in host.logs}
+            if bad:
+                return "apply " + json.dumps({"components": {name: {"extraArgs": {}} for name in sorted(bad)}})
         api = simulation.kubernetes
         is_blocked = api is not None and api.get("poddisruptionbudgets", "web", "default") is not None
         return "unblock-drain" if is_blocked and any(each.partition("-")[0] == "web" for each in words) else ""

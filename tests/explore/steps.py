@@ -7,6 +7,8 @@ die HOST                  cut its power; `return HOST` powers it on
 lose HOST                 cut its power for good
 break COMPONENT HOST      the component exits until a person repairs it
 break-new COMPONENT HOST  the same, but only at the versions that the host has not installed; etcd cannot be repaired
+break-flags COMPONENT HOST
+                          the component exits for as long as it has one of its present extra flags
 repair COMPONENT HOST     repair it by hand
 corrupt HOST              destroy its etcd data
 block-drain               give the application a budget that allows no disruption; `unblock-drain` deletes it
@@ -104,11 +106,15 @@ def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> b
             host.broken.add(component)
             host.stop(component)
             host.logs[component] = f"{component}: segmentation violation"
+        case "break-flags" if component in host.installed and host.applied:
+            host.bad_flags[component] = {**host.applied.running.cluster.component(component).extra_args}
+            host.stop(component)
+            host.logs[component] = f"{component}: cannot start with these flags"
         case "corrupt" if host.member is not None:
             host.member.corrupt = True
             host.stop(ETCD)
             host.logs |= {ETCD: host.member.start(name, "")} if ETCD in host.installed else {}
-        case "break" | "break-new" | "corrupt":
+        case "break" | "break-new" | "break-flags" | "corrupt":
             return False
         case _:
             raise ValueError(f"unknown step {fault}")

@@ -156,6 +156,9 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
         todo.append(
             fixes.by_hand(f"repair etcd on {first} first (see above); the other members are then rebuilt automatically")
         )
+        if overview.cluster.component("etcd").extra_args:
+            when = "if etcd exits because of one of its extraArgs, correct it; this needs no quorum and keeps the data"
+            todo.append(fixes.by_hand(when, "kfctl", "config", "edit"))
     if members - len(lost) - len(away) < needed:
         todo += _restore(overview, [name for name in reports if name not in lost], stopped)
     what = f"etcd has no quorum: {running} of {members} members running, {needed} required"

@@ -96,7 +96,7 @@ async def _health_of(etcd: EtcdClient, member: Member) -> MemberHealth:
 async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str:
     """Move leadership off a host's member and return "", or return what to wait for if it cannot stop safely."""
     async with coordinator.etcd() as etcd:
-        if failure(coordinator, host.name) and not await _is_in_quorum(etcd, host):
+        if failure(coordinator, host.name) and not await is_in_quorum(etcd, host):
             return ""  # stopping it costs nothing, and etcd may not answer until it is repaired
         members = await list_members(etcd, coordinator.records)
         own = member_of(members, host)
@@ -108,7 +108,7 @@ async def prepare_stop(coordinator: Coordinator, host: HostRecord) -> str:
     return f"etcd to tolerate stopping a member ({blocker})" if (blocker := stop_blocker(health, own.id)) else ""
 
 
-async def _is_in_quorum(etcd: EtcdClient, host: HostRecord) -> bool:
+async def is_in_quorum(etcd: EtcdClient, host: HostRecord) -> bool:
     with contextlib.suppress(KubefortError):
         return (await etcd.status(f"https://{host_port(host.address, 2379)}")).leader != 0
     return False

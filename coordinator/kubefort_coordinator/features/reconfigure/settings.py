@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -25,7 +26,7 @@ from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
-from kubefort_coordinator.core.checks import bgp_peers, host_health, runtimes
+from kubefort_coordinator.core.checks import bgp_peers, etcd_members, host_health, runtimes
 from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch, workloads_change
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
 from kubefort_coordinator.core.context import Coordinator
@@ -117,6 +118,7 @@ def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: lis
         )
 
     order = rollout.batches(arguments, coordinator, filter(changes, hosts))
+    repairs = order and "etcd" in _affected(arguments) and len(coordinator.hosts.control_planes("etcd")) > 1
     return rollout.phases(
         arguments,
         coordinator,
@@ -125,6 +127,7 @@ def _rollout(arguments: ConfigureArguments, coordinator: Coordinator, hosts: lis
         restarts=_affected(arguments),
         affects_pods=bool(kubelets),
         done=restarts_nothing,
+        before=[RepairMembers(components=components, fields=fields)] if repairs else [],
     )
 
 
@@ -438,6 +441,52 @@ class Reconfigure(_ChangeSettings):
             return wait
         is_stable = now - self._established.setdefault(key, now) >= SESSIONS_STABLE_S
         return "" if is_stable else f"the BGP sessions of {name} to stay established"
+
+
+@dataclass(frozen=True)
+class RepairMembers(Phase):
+    """If etcd has no quorum, give its new settings to all members that keep exiting at once. Otherwise do nothing.
+
+    One at a time, the first would wait for a quorum that needs the others. They keep their data, and are not reverted.
+    The rollout then checks each host, and gives it the rest of the change.
+    """
+
+    components: Mapping[str, ComponentSettings] = field(default_factory=dict)
+    fields: Mapping[str, object] = field(default_factory=dict)
+    name: ClassVar[str] = "repair-members"
+
+    @property
+    def title(self) -> str:
+        return "Check for etcd members that need the new settings to start"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        if not _exited_without_quorum(coordinator):
+            return DONE
+        members = coordinator.hosts.control_planes("etcd")
+        async with coordinator.etcd() as etcd:  # the reports may be out of date
+            if any(await asyncio.gather(*(etcd_members.is_in_quorum(etcd, host) for host in members))):
+                return DONE
+        fields = {key: each for key, each in self.fields.items() if key == "files" or "etcd" in SETTINGS[key].restarts}
+        # The flags of another component may depend on those fields.
+        components = {name: each for name, each in self.components.items() if fields or name == "etcd"}
+        change, repaired = Reconfigure(fields=fields, components=components), []
+        with coordinator.publisher.transaction():
+            for host in _exited_without_quorum(coordinator):
+                if "etcd" in (_restarts(coordinator, host, components, fields) or ()):
+                    coordinator.hosts.require_unpaused(host.name)
+                    coordinator.publisher.update_host(host.name, **change.changes(coordinator, host))
+                    repaired.append(host.name)
+        return Done(f"etcd has no quorum: restarting {format_names(repaired)} at once") if repaired else DONE
+
+
+def _exited_without_quorum(coordinator: Coordinator) -> list[HostRecord]:
+    """Return the hosts whose etcd member keeps exiting, unless any connected host reports a healthy member."""
+    members = coordinator.hosts.control_planes("etcd")
+    sessions = (coordinator.sessions.session(host.name) for host in members)
+    reports = (each.status.condition("etcd") for each in sessions if each.connections and each.status)
+    if any(each and each.ok for each in reports):
+        return []
+    return [host for host in members if etcd_members.has_exited(coordinator, host.name)]
 
 
 @dataclass(frozen=True)
