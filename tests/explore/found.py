@@ -74,6 +74,12 @@ FOUND = {
     "a host joins while the upgrade of a component waits": Case(
         1, (f"{UPGRADE} --component=etcd --window=02:00-05:00", "settle", "join n3 worker"), WAITS
     ),
+    "a host is removed while a reboot waits": Case(
+        1, ("kfctl node reboot --all --window=02:00-05:00", "settle", "kfctl node remove w2"), WAITS
+    ),
+    "a host is removed while a rotation waits": Case(
+        1, ("kfctl certs rotate ca --window=02:00-05:00", "settle", "kfctl node remove w2"), WAITS
+    ),
     "members join while a change of etcd is paused": Case(
         1,
         (

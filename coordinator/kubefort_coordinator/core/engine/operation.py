@@ -60,7 +60,8 @@ class OperationType(Generic[A]):
         check_again: Replaces `check` before a resume, if the operation's own progress would make that fail.
         resume_risk: Returns whether a resume of a stopped operation can still destroy something. It is "refused" if
             only a new request can tell that the reason for that still exists. It is called for each overview.
-        replan: Returns the arguments for the hosts that exist now. If they differ, the operation begins again.
+        replan: Returns the arguments for the hosts that exist now. If they differ, the phases start over.
+        follows_joins: Whether `replan` also adds hosts. The operation then begins again, and lets a host join first.
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
         preempts: Returns whether the new operation aborts a running one, whatever their needs are.
@@ -89,6 +90,7 @@ class OperationType(Generic[A]):
     check_again: Callable[[A, Coordinator], None] | None = None
     resume_risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
     replan: Callable[[A, Coordinator], A] = unchanged
+    follows_joins: bool = False
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False

@@ -21,7 +21,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import Time
-from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption, unchanged
+from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records import OperationRecord
@@ -269,7 +269,7 @@ class Runner:
         own, new = self._kinds.get(running.state.kind), self._kinds.get(kind_name)
         if not own or not new or own is new or own.needs.lasts < Time.HOURS or own.needs.yields_to is None:
             return False
-        if (new.needs.lasts == Time.HOURS and not new.repairs) or (kind_name == "join" and own.replan is unchanged):
+        if (new.needs.lasts == Time.HOURS and not new.repairs) or (kind_name == "join" and not own.follows_joins):
             return False
         is_queued = running.gave_way or (running.state.id not in self._tasks and self._ahead(running) is not None)
         return is_queued or only_waits(running.state, self._coordinator.clock())
@@ -323,7 +323,8 @@ class Runner:
         """Raise if an operation must not continue in the cluster as it is now."""
         if (kind := self._kinds.get(record.state.kind)) and not (record.deferred or record.withdrawn):
             arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
-            (kind.check_again or kind.check)(arguments, self._coordinator)
+            if kind.hosts(arguments) or not record.hosts:  # otherwise all its hosts were removed
+                (kind.check_again or kind.check)(arguments, self._coordinator)
 
     def _phases_to_resume(self, record: OperationRecord) -> tuple[PhaseState, ...]:
         """Return the phases, with those pending again whose result may be out of date.
@@ -355,9 +356,11 @@ class Runner:
             self._records.put_operation(record)
 
     def _start_deferred(self, kind: OperationType[Any], record: OperationRecord) -> None:
-        arguments = kind.replan(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
-        arguments = kind.resolve(arguments, self._coordinator)
-        kind.check(arguments, self._coordinator)
+        planned = msgspec.convert(record.arguments, kind.arguments)
+        arguments = kind.replan(planned, self._coordinator)
+        if kind.hosts(arguments) or not kind.hosts(planned):  # if all were removed, `resolve` would choose every host
+            arguments = kind.resolve(arguments, self._coordinator)
+            kind.check(arguments, self._coordinator)
         state = msgspec.structs.replace(record.state, warnings=kind.warnings(arguments, self._coordinator))
         self._start(kind, arguments, state, record.request)
 
@@ -366,7 +369,8 @@ class Runner:
         try:
             kind = self.kind(record.state.kind)
             arguments = msgspec.convert(record.arguments, kind.arguments)
-            if record.deferred or record.withdrawn or kind.replan(arguments, self._coordinator) != arguments:
+            begins_again = kind.follows_joins and kind.replan(arguments, self._coordinator) != arguments
+            if record.deferred or record.withdrawn or begins_again:
                 await queue.wait_for_agents(self._coordinator)
                 await off_loop.run(lambda: self._start_deferred(kind, self._records.require_operation(id)))
                 record = self._records.require_operation(id)
@@ -374,8 +378,15 @@ class Runner:
                 await off_loop.run(partial(self._check_again, record))
                 record = msgspec.structs.replace(self._records.require_operation(id), gave_way=False)
                 self._records.put_operation(record)
-            phases = kind.phases(msgspec.convert(record.arguments, kind.arguments), self._coordinator)
-            if [(each.name, each.host) for each in phases] != [(each.name, each.host) for each in record.state.phases]:
+            planned = msgspec.convert(record.arguments, kind.arguments)
+            arguments = planned if kind.follows_joins else kind.replan(planned, self._coordinator)
+            phases = kind.phases(arguments, self._coordinator)
+            journalled = [(each.name, each.host) for each in record.state.phases]
+            if arguments != planned:
+                record = msgspec.structs.replace(
+                    record, arguments=journal.stored(arguments), hosts=kind.hosts(arguments)
+                )
+            if arguments != planned or [(each.name, each.host) for each in phases] != journalled:
                 # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
                 journal.update(self._records, record, phases=journal.of_phases(phases))
             for index, phase in enumerate(phases):

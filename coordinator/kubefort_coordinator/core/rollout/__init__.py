@@ -24,6 +24,16 @@ the cluster is no worse than at the start. Planned maintenance passes `require_h
 """
 
 from kubefort_coordinator.core.phases.change import ended
-from kubefort_coordinator.core.rollout.plan import GATE, Batch, batches, check, phases, replan, resolve, warnings
+from kubefort_coordinator.core.rollout.plan import (
+    GATE,
+    Batch,
+    batches,
+    check,
+    phases,
+    replan,
+    resolve,
+    warnings,
+    without_removed,
+)
 
-__all__ = ["GATE", "Batch", "batches", "check", "ended", "phases", "replan", "resolve", "warnings"]
+__all__ = ["GATE", "Batch", "batches", "check", "ended", "phases", "replan", "resolve", "warnings", "without_removed"]

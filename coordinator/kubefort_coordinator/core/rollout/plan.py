@@ -145,8 +145,17 @@ def replan(options: A, coordinator: Coordinator) -> A:
     members = dict.fromkeys(host.name for host in coordinator.hosts.members())
     if not options.hosts or members.keys() == {*options.hosts}:
         return options
-    skipped, *groups = (tuple(filter(members.__contains__, each)) for each in (options.skipped, *options.groups))
-    return msgspec.structs.replace(options, hosts=(*members,), skipped=skipped, groups=(*filter(None, groups),))
+    return msgspec.structs.replace(without_removed(options, coordinator), hosts=(*members,))
+
+
+def without_removed(options: A, coordinator: Coordinator) -> A:
+    """Leave out the hosts that are no longer members. Before `resolve`, the groups still hold patterns."""
+    members = {host.name for host in coordinator.hosts.members()}
+    hosts, skipped, *groups = (
+        tuple(name for name in each if name in members or fnmatch.filter(members, name))
+        for each in (options.hosts, options.skipped, *options.groups)
+    )
+    return msgspec.structs.replace(options, hosts=hosts, skipped=skipped, groups=(*filter(None, groups),))
 
 
 def _expand(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:

@@ -9,6 +9,7 @@ from typing import ClassVar
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SetAddressArguments
+from msgspec.structs import replace
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
@@ -74,6 +75,12 @@ def resolve(arguments: SetAddressArguments, coordinator: Coordinator) -> SetAddr
     return rollout.resolve(arguments, coordinator, arguments.addresses, first=lost)
 
 
+def replan(arguments: SetAddressArguments, coordinator: Coordinator) -> SetAddressArguments:
+    """Leave out the hosts that were removed."""
+    addresses = {name: new for name, new in arguments.addresses.items() if coordinator.records.host(name)}
+    return replace(rollout.without_removed(arguments, coordinator), addresses=addresses)
+
+
 def check(arguments: SetAddressArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused unless each host has its new address, and the cluster can use it."""
     rollout.check(arguments, coordinator)
@@ -132,6 +139,7 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     satisfied=lambda arguments, coordinator: all(_has(coordinator, *each) for each in arguments.addresses.items()),
     check=check,
+    replan=replan,
     warnings=warnings,
     ended=rollout.ended,
 )

@@ -74,6 +74,7 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     resolve=resolve,
     check=check,
+    replan=rollout.without_removed,
     begin=lambda _, coordinator: coordinator.publisher.update_cluster(renew_before=coordinator.clock()),
     repairs=True,
 )

@@ -307,6 +307,7 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     resolve=resolve,
     check=check,
+    replan=rollout.without_removed,
     begin=begin,
     ended=rollout.ended,
     warnings=warnings,

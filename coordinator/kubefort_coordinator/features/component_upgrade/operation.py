@@ -197,6 +197,7 @@ OPERATION_TYPE = OperationType(
     check=check,
     begin=begin,
     replan=rollout.replan,
+    follows_joins=True,
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     ended=ended,
     warnings=warnings,

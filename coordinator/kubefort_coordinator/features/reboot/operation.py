@@ -142,6 +142,7 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     satisfied=satisfied,
     check=check,
+    replan=rollout.without_removed,
     begin=begin,
     rechecks=(rollout.GATE,),  # a resume repeats only the phases of a single host, and not those of a batch
     resumed_by_request=resumed_by_request,

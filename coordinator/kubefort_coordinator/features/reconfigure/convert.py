@@ -251,6 +251,7 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     satisfied=satisfied,
     check=check,
+    replan=rollout.without_removed,
     warnings=rollout.warnings,
     ended=rollout.ended,
 )

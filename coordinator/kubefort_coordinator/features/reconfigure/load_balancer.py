@@ -479,6 +479,7 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     resolve=resolve,
     check=check,
+    replan=rollout.without_removed,
     warnings=warnings,
     ended=rollout.ended,
     rechecks=(CheckEndpoint.name,),

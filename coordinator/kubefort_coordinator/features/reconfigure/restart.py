@@ -66,6 +66,7 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     resolve=resolve,
     check=check,
+    replan=rollout.without_removed,
     begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
     warnings=rollout.warnings,
     ended=rollout.ended,

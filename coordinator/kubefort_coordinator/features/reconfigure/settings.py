@@ -70,6 +70,16 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
     return rollout.resolve(arguments, coordinator, [host.name for host in members], first=unfinished)
 
 
+def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
+    """Follow joins and removals, and drop the labels and kubelet settings of the removed hosts."""
+    members = {host.name for host in coordinator.hosts.members()}
+    return msgspec.structs.replace(
+        rollout.replan(arguments, coordinator),
+        nodes={name: each for name, each in arguments.nodes.items() if name in members},
+        kubelets={name: each for name, each in arguments.kubelets.items() if name in members},
+    )
+
+
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Record the settings only after the last gate, so that the recorded ones are known to work."""
     arguments = msgspec.structs.replace(arguments, fields=_fields(arguments, "rollout"))  # `begin` records the others
@@ -259,7 +269,8 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     check=check,
     begin=begin,
-    replan=rollout.replan,
+    replan=replan,
+    follows_joins=True,
     warnings=warnings,
     ended=rollout.ended,
 )

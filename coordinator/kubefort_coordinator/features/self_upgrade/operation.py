@@ -88,6 +88,7 @@ OPERATION_TYPE = OperationType(
     phases=phases,
     resolve=rollout.resolve,
     check=check,
+    replan=rollout.without_removed,
     rechecks=(LeaveEtcd.name,),
     ended=ended,
     warnings=rollout.warnings,

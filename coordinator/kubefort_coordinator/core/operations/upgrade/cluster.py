@@ -299,6 +299,7 @@ OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
     check=check,
     begin=begin,
     replan=rollout.replan,
+    follows_joins=True,
     rechecks=(TryArtifacts.name,),  # the operator may have replaced the bundle
     withdraw=withdraw,
     preempts=preempts,

@@ -10,9 +10,19 @@ from pathlib import Path
 import pytest
 from kubefort.diagnosis import operations
 from kubefort.errors import Refused
+from kubefort.model.cluster import HostKubelet
 from kubefort.model.etcd_operation import RebuildEtcdArguments, SnapshotArguments
 from kubefort.model.health import Problem, Reason
-from kubefort.model.operation import ApplyArguments, DrainSettings, GateSettings, ResetArguments, RestartArguments
+from kubefort.model.operation import (
+    ApplyArguments,
+    ConfigureArguments,
+    ConvertArguments,
+    DrainSettings,
+    GateSettings,
+    ResetArguments,
+    RestartArguments,
+    RolloutOptions,
+)
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import NodeStatus
 from kubefort_coordinator.core.api.overview import Overviews
@@ -146,6 +156,28 @@ async def test_an_upgrade_that_waits_for_its_window_lets_repairs_go_first(runnin
     assert ((await running.end(id)).error, found(running)) == ("", {})
     drained = [each.host for each in runner.state(id).phases if each.name == "upgrade-nodes"]
     assert sorted(drained) == ["cp-1", "cp-2", "cp-3", "w-2", "w-3"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments", "changed"),
+    [
+        ("restart", RestartArguments("kubelet", hosts=("w-1", "w-2"), groups=(("w-1",),)), {"w-2"}),
+        ("restart", RestartArguments("kubelet", hosts=("w-1",)), set()),
+        ("convert", ConvertArguments(components=("kube-proxy",), to="systemd", hosts=("w-1",)), set()),
+        ("configure", ConfigureArguments(kubelets={"w-1": HostKubelet({"maxPods": 50})}), set()),
+    ],
+)
+async def test_a_rollout_skips_a_host_that_is_removed_while_it_waits(
+    running: Running, kind: str, arguments: RolloutOptions, changed: set[str]
+) -> None:
+    await cluster(running, SMALL)
+    id = (await running.start(kind, replace(arguments, gate=closed_window()))).id
+    await waits_in(running, id, "gate")
+    assert (await running.end((await running.start("reset", ResetArguments("w-1"))).id)).status == "succeeded"
+    open_window(running)
+    state = await running.end(id)
+    assert (state.status, state.error) == ("succeeded", "")
+    assert {each.host for each in state.phases if each.name in ("restart", "convert", "reconfigure")} == changed
 
 
 async def test_fencing_can_be_changed_while_an_apply_waits(running: Running) -> None:
