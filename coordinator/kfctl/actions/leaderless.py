@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
-from kubefort.diagnosis.cluster import for_quorum_away, power_on
+from kubefort.diagnosis.cluster import power_on
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import coordinators, document, fixes
 from kubefort.model.etcd_operation import DefragmentEtcdArguments
@@ -17,6 +18,7 @@ from kubefort.model.etcd_status import EtcdMember, EtcdStatus
 from kubefort.model.fleet import DISCONNECTED, NO_HOSTS, HostQuery
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.model.restore import StoredState
 from kubefort.system import files, paths
 from kubefort.system.reachability import is_reachable
 
@@ -28,7 +30,7 @@ from kfctl.local.coordinator_setup import is_replica as is_replica
 from kfctl.local.enrolment import stored_spec
 
 ELECTION_S = coordinators.ELECTION_S
-PROBE_S = 2.0
+PROBE_S, DESCRIBE_S = 2.0, 30.0
 RECONNECT_S = 90.0
 """How long agents may need to find a coordinator, after trying the hosts that are lost."""
 FREE_SPACE_S = 180.0
@@ -80,6 +82,12 @@ def lost_quorum(members: Sequence[EtcdMember]) -> Problem | None:
     running, needed = len(voters) - len(silent), len(voters) // 2 + 1
     if not silent or running >= needed or any(each.healthy for each in members):
         return None
+    lost = [each.host or each.name for each in silent]
+    if survivor := next((each.host for each in voters if each.version), ""):
+        restore = _restore(lost, survivor, "only if their data is lost")
+    else:
+        when = "on a control-plane host, only if all etcd data is lost; see `kfctl etcd snapshot list`"
+        restore = fixes.by_hand(when, "kfctl", "restore", "--snapshot", "NAME", destructive=True)
     return Problem(
         Reason.ETCD_QUORUM_LOST,
         f"etcd has no quorum: {running} of {len(voters)} members running, {needed} required",
@@ -91,9 +99,8 @@ def lost_quorum(members: Sequence[EtcdMember]) -> Problem | None:
                 )
                 for each in silent
             ),
-            fixes.by_hand(
-                'only if their data is lost, follow "Restore a cluster" in the documentation', destructive=True
-            ),
+            fixes.by_hand('if a setting makes them exit, follow "If a setting stops etcd" in the documentation'),
+            restore,
         ),
         tuple(each.host for each in silent if each.host),
     )
@@ -101,17 +108,42 @@ def lost_quorum(members: Sequence[EtcdMember]) -> Problem | None:
 
 async def hosts_down() -> Problem | None:
     """On a host with one of several coordinators, return the finding for the others that do not answer, if any."""
-    spec = stored_spec() if is_replica() else None
-    others = [each for each in spec.control_planes() if each.name != spec.node.name] if spec else []
+    if (spec := stored_spec() if is_replica() else None) is None:
+        return None
+    others = [each for each in spec.control_planes() if each.name != spec.node.name]
     answers = await asyncio.gather(*(is_reachable(each.address, PROBE_S) for each in others))
     if not (down := tuple(each.name for each, answers_now in zip(others, answers, strict=True) if not answers_now)):
         return None
     count, needed = len(others) + 1, (len(others) + 1) // 2 + 1
     what = f"{len(down)} of {count} control-plane hosts are down, or cut off from this one: {', '.join(down)}"
+    unsafe = await _keep_off(down)
+    leave = "leave {} off: it was revoked or left out of a restore, and can form a second cluster"
+    todo = (
+        *power_on([name for name in down if name not in unsafe]),
+        *(fixes.by_hand(leave.format(name)) for name in unsafe),
+    )
     if count - len(down) >= needed:
-        return Problem(Reason.HOST_UNREACHABLE, what, "", power_on(down), down)
+        return Problem(Reason.HOST_UNREACHABLE, what, "", todo, down)
     why = f"etcd needs {needed} members; until then, the API is unavailable and no coordinator leads"
-    return Problem(Reason.HOST_UNREACHABLE, what, why, for_quorum_away(down), down)
+    restore = _restore(down, spec.node.name, "only if they stay off for good")
+    return Problem(Reason.HOST_UNREACHABLE, what, why, (*todo, restore), down)
+
+
+def _restore(lost: Sequence[str], host: str, only_if: str) -> fixes.Fix:
+    when = f"{only_if}; keeps the data of the newest surviving member"
+    return fixes.kfctl("restore", "--lost", ",".join(lost), when=when, host=host, destructive=True)
+
+
+async def _keep_off(down: Sequence[str]) -> list[str]:
+    """Return the hosts that must not start, as far as this host knows. Its copy of the state may be unreadable."""
+    if os.path.exists(paths.FORCE_TAKEOVER):  # a restore has begun to go on without them
+        return [*down]
+    try:
+        found = await coordinator_setup.call("cannot read the coordinator state", "describe", timeout=DESCRIBE_S)
+        keep_off = document.decode(found, StoredState, "the output of `kubefort-coordinator describe`").keep_off
+    except KubefortError:
+        return []
+    return [name for name in down if name in keep_off]
 
 
 async def defragment(config: Path, timeout: float, dry_run: bool, output: Output) -> None:

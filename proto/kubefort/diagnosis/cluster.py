@@ -203,12 +203,6 @@ def power_on(names: Sequence[str]) -> Fixes:
     return tuple(fixes.power_on(name, f"power on {name}, or repair the network") for name in names)
 
 
-def for_quorum_away(names: Sequence[str]) -> Fixes:
-    """Return the fixes for an etcd whose quorum is on hosts that are down. None that can be run loses data."""
-    restore = 'only if they can never start again, follow "Restore a cluster" in the documentation'
-    return *power_on(names), fixes.by_hand(restore, destructive=True)
-
-
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
     """Return the newest verified etcd snapshot, or None. One from the future counts only if there is no other."""
     verified = [each for each in overview.snapshots if each.verified]

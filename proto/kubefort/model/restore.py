@@ -20,6 +20,7 @@ class StoredState(Document, frozen=True):
         replicated: Every control-plane host had a copy of the state.
         unconfirmed: The state was restored from a backup, and is not confirmed yet.
         saved: The Unix time of the last backup, or 0.
+        keep_off: The control-plane hosts that were revoked, or that a restore has left out.
     """
 
     address: str
@@ -29,6 +30,7 @@ class StoredState(Document, frozen=True):
     unconfirmed: bool = False
     snapshots: tuple[str, ...] = ()
     saved: float = 0.0
+    keep_off: tuple[str, ...] = ()
 
 
 class RestoreRequest(Document, frozen=True):

@@ -115,6 +115,9 @@ def describe(coordinator: Coordinator) -> StoredState:
         unconfirmed=records.is_unconfirmed(),
         snapshots=tuple(each.name for each in SNAPSHOT_TABLE.all(records)),
         saved=last.created if last else 0.0,
+        keep_off=tuple(
+            each.name for each in records.control_plane_hosts() if each.power.before_restore or not each.key_hashes
+        ),
     )
 
 

@@ -23,6 +23,7 @@ from kubefort.model.operation import (
     RestartArguments,
     RolloutOptions,
 )
+from kubefort.model.power_record import PowerRecord
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import NodeStatus
 from kubefort_coordinator.core.api.overview import Overviews
@@ -33,6 +34,7 @@ from kubefort_coordinator.features.apply.planner import PLANNER
 from kubefort_coordinator.features.backups.phases import CopySnapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.nodes import left_cordoned
+from kubefort_coordinator.features.restore import prepare
 from msgspec.structs import replace
 
 from tests.support.coordinator.fakes import bundle
@@ -227,3 +229,12 @@ async def test_a_removal_is_not_resumed_after_its_host_has_returned(running: Run
     assert commands(found(running)[Reason.OPERATION_PAUSED]) == [f"operation abort {id}"]
     with pytest.raises(Refused):
         runner.resume(id)
+
+
+async def test_the_stored_state_names_the_hosts_to_keep_off(running: Running) -> None:
+    await cluster(running, ENTRIES[:3])
+    coordinator = running.world.coordinator
+    assert prepare.describe(coordinator).keep_off == ()
+    coordinator.publisher.update_host("cp-2", power=PowerRecord(before_restore=True))
+    coordinator.publisher.update_host("cp-3", key_hashes=())
+    assert prepare.describe(coordinator).keep_off == ("cp-2", "cp-3")
