@@ -8,9 +8,10 @@ import pytest
 from kubefort.diagnosis import hosts
 from kubefort_coordinator.core.phases import drain
 
-from tests.explore import machine, sequence
+from tests.explore import machine, sequence, steps
 from tests.explore.found import FOUND, UPGRADE, Case
 from tests.explore.promises import Violation
+from tests.explore.simulation import cluster
 
 
 def test_a_short_exploration_finds_nothing() -> None:
@@ -40,3 +41,22 @@ def test_a_missing_drain_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None
     with pytest.raises(Violation) as caught:
         sequence.run(1, [UPGRADE])
     assert caught.value.kind == "drain"
+
+
+def test_a_new_leader_knows_when_a_wait_began_and_a_resume_forgets_it() -> None:
+    with cluster(1) as simulation:
+
+        def since() -> float:
+            return next(each.waiting_since for each in simulation.server.runner.states() if each.id == "drain-3")
+
+        for line in ("block-drain", "kfctl node drain w1 --drain-timeout=1h"):
+            assert steps.take(simulation, line), simulation.output
+        simulation.loop.run_for(200.0)
+        began = since()
+        steps.take(simulation, "crash-leader")
+        simulation.loop.run_for(30.0)
+        assert since() == began > 0
+        for line in ("kfctl operation abort drain-3", "kfctl operation resume drain-3"):
+            steps.take(simulation, line)
+        simulation.loop.run_for(10.0)
+        assert since() > began + 200

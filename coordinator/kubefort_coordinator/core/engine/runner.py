@@ -30,6 +30,7 @@ from kubefort_coordinator.core.util import memory, off_loop
 LOG = log.get("operations")
 
 _RESUMABLE = ("failed", "aborted", "paused")
+JOURNALLED_WAIT_S = 60.0
 REST_FACTOR, MAX_REST_S = 4, 2.0
 """A waiting phase rests this multiple of the processor time that its last run took. Every status of every host is a
 change, so a phase that looks at all hosts would otherwise look at each of them once for every other host."""
@@ -140,7 +141,7 @@ class Runner:
         with self._coordinator.publisher.transaction():
             # Reinsert the record so that it sorts last, after the operations that are already running.
             self._records.delete_operation(id)
-            record = msgspec.structs.replace(record, pausing=False, gave_way=False)
+            record = msgspec.structs.replace(record, pausing=False, gave_way=False, waiting_since=0.0)
             journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
             for host in record.hosts if ignored_checks else ():
                 if self._records.host(host) is not None:
@@ -255,7 +256,7 @@ class Runner:
                 task.cancel()
             with self._records.transaction():
                 self._records.delete_operation(record.state.id)
-                moved = msgspec.structs.replace(record, gave_way=True)
+                moved = msgspec.structs.replace(record, gave_way=True, waiting_since=0.0)
                 journal.update(self._records, moved, phases=self._phases_to_resume(record))
 
     def _holds_up_repair(self, record: OperationRecord, later: list[OperationRecord]) -> bool:
@@ -430,6 +431,7 @@ class Runner:
         changed = self._coordinator.changed
         before, hosts = self._coordinator.monotonic(), self._records.require_operation(id).hosts
         end = before + phase.deadline
+        self._progress.since[id] = self._records.require_operation(id).waiting_since
         while True:
             seen, used = changed.count, time.thread_time()
             outcome = await self._once(phase, end)
@@ -437,12 +439,12 @@ class Runner:
                 return None
             if not isinstance(outcome, Wait):
                 self._progress.waiting.pop(id, None)
-                self._progress.since.pop(id, None)
+                self._note_wait(id, 0.0)
                 return outcome
             now, queued = self._coordinator.monotonic(), self._coordinator.downloads.delays(hosts)
             end, before = end + (now - before if queued else 0), now
             since = self._progress.since.get(id) or self._coordinator.clock()
-            self._progress.since[id] = 0.0 if outcome.planned or queued else since
+            self._note_wait(id, 0.0 if outcome.planned or queued else since)
             if self._progress.wait(id, outcome.what, queued=queued):
                 changed.notify()
                 seen += 1
@@ -464,6 +466,12 @@ class Runner:
             return Wait("a response", 0.5)
 
     # The journal
+
+    def _note_wait(self, id: str, since: float) -> None:
+        """Remember when a wait began, or 0. Journal only a long one, for the next leader: most phases wait briefly."""
+        self._progress.since[id], record = since, self._records.require_operation(id)
+        if record.waiting_since != since and self._coordinator.clock() - since >= JOURNALLED_WAIT_S:
+            self._records.put_operation(msgspec.structs.replace(record, waiting_since=since))
 
     def _running(self) -> list[OperationRecord]:
         return [record for record in self._records.operations() if record.state.status == "running"]

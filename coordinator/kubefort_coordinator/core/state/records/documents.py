@@ -441,6 +441,7 @@ class OperationRecord(Document, frozen=True):
         request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
             Only "<planner>" remains after operations were removed from the queue.
         gave_way: Whether it has let a repair go first, and has yet to check again.
+        waiting_since: The Unix time at which a long, unplanned wait of the running phase began, or 0.
         host_resumes: How often the joining host itself has resumed it.
         tolerated_problems: What was already wrong with the cluster when its rollout started.
         worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
@@ -457,3 +458,4 @@ class OperationRecord(Document, frozen=True):
     tolerated_problems: HealthBaseline | None = None
     worked: dict[str, tuple[Step, ...]] = {}
     gave_way: bool = False
+    waiting_since: float = 0.0
