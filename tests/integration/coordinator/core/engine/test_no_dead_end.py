@@ -16,9 +16,9 @@ from kubefort.model.health import Problem, Reason
 from kubefort.model.operation import (
     ApplyArguments,
     ConfigureArguments,
-    ConvertArguments,
     DrainSettings,
     GateSettings,
+    RenewArguments,
     ResetArguments,
     RestartArguments,
     RolloutOptions,
@@ -165,21 +165,24 @@ async def test_an_upgrade_that_waits_for_its_window_lets_repairs_go_first(runnin
     [
         ("restart", RestartArguments("kubelet", hosts=("w-1", "w-2"), groups=(("w-1",),)), {"w-2"}),
         ("restart", RestartArguments("kubelet", hosts=("w-1",)), set()),
-        ("convert", ConvertArguments(components=("kube-proxy",), to="systemd", hosts=("w-1",)), set()),
+        ("renew", RenewArguments(hosts=("cp-3",)), set()),
         ("configure", ConfigureArguments(kubelets={"w-1": HostKubelet({"maxPods": 50})}), set()),
     ],
 )
 async def test_a_rollout_skips_a_host_that_is_removed_while_it_waits(
     running: Running, kind: str, arguments: RolloutOptions, changed: set[str]
 ) -> None:
-    await cluster(running, SMALL)
+    entries, removed = (ENTRIES[:3], "cp-3") if kind == "renew" else (SMALL, "w-1")
+    await cluster(running, entries)
     id = (await running.start(kind, replace(arguments, gate=closed_window()))).id
     await waits_in(running, id, "gate")
-    assert (await running.end((await running.start("reset", ResetArguments("w-1"))).id)).status == "succeeded"
+    assert (await running.end((await running.start("reset", ResetArguments(removed))).id)).status == "succeeded"
     open_window(running)
     state = await running.end(id)
     assert (state.status, state.error) == ("succeeded", "")
-    assert {each.host for each in state.phases if each.name in ("restart", "convert", "reconfigure")} == changed
+    assert {
+        each.host for each in state.phases if each.name in ("restart", "renew-certificates", "reconfigure")
+    } == changed
 
 
 async def test_fencing_can_be_changed_while_an_apply_waits(running: Running) -> None:

@@ -131,7 +131,11 @@ async def test_only_hosts_that_restart_a_component_for_a_file_take_turns(running
     await apply(running, b"SECRET-1", **AUDIT)
     await apply(running, b"SECRET-2", **AUDIT)
     gate = ("gate", "")
-    planes = [("record-health", ""), *(each for name in CONTROL_PLANES for each in (("reconfigure", name), gate))]
+    planes = [
+        ("record-health", ""),
+        ("repair-members", ""),
+        *(each for name in CONTROL_PLANES for each in (("reconfigure", name), gate)),
+    ]
     assert phases(running) == [*planes, ("write-files", ""), ("record-settings", "")]
     await apply(running, b"SECRET-3", files=[{**MOTD, "components": ["kubelet"]}, {"path": POLICY, "source": "file"}])
     assert phases(running) == [*planes, ("reconfigure", "w-1"), gate, ("record-settings", "")]
