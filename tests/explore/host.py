@@ -80,7 +80,7 @@ class Host:
     token: str = ""
     broken: set[str] = field(default_factory=set)
     bad_releases: dict[str, set[str]] = field(default_factory=dict)
-    bad_flags: dict[str, dict[str, str]] = field(default_factory=dict)
+    bad_flags: dict[str, dict[str, object]] = field(default_factory=dict)
     is_registered: bool = False
     heard: float | None = None
 
