@@ -176,7 +176,9 @@ async def test_a_rollout_skips_a_host_that_is_removed_while_it_waits(
     await cluster(running, entries)
     id = (await running.start(kind, replace(arguments, gate=closed_window()))).id
     await waits_in(running, id, "gate")
-    assert (await running.end((await running.start("reset", ResetArguments(removed, force=True))).id)).error == ""
+    assert (
+        await running.end((await running.start("reset", ResetArguments(removed, force=True, drain=DrainSettings()))).id)
+    ).error == ""
     open_window(running)
     state = await running.end(id)
     assert (state.status, state.error) == ("succeeded", "")
