@@ -70,6 +70,9 @@ FOUND = {
     "the only member is paused and corrupt, and snapshots keep failing": Case(
         1, ("kfctl node pause cp1 --duration=36h", "corrupt cp1", "days 1"), "EtcdQuorumLost: kfctl node unpause cp1"
     ),
+    "a member is corrupt again while its rebuild waits for the node": Case(
+        3, ("break kubelet cp2", "corrupt cp2", "phases 14", "corrupt cp2"), "kfctl etcd rebuild cp2"
+    ),
     "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), WAITS),
     "a host joins while the upgrade of a component waits": Case(
         1, (f"{UPGRADE} --component=etcd --window=02:00-05:00", "settle", "join n3 worker"), WAITS

@@ -130,4 +130,5 @@ OPERATION_TYPE = OperationType(
     check=check,
     check_again=checked_by_phases,
     resume_risk=resume_risk,
+    rechecks=(RetireEtcdMember.name, JoinEtcd.name),  # the new member may have lost its data too
 )
