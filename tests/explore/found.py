@@ -73,6 +73,9 @@ FOUND = {
     "a member is corrupt again while its rebuild waits for the node": Case(
         3, ("break kubelet cp2", "corrupt cp2", "phases 14", "corrupt cp2"), "kfctl etcd rebuild cp2"
     ),
+    "the first member of a restore exits while a learner joins": Case(
+        3, (RESTORE, RESTORE, "break etcd cp1"), "ComponentUnhealthy: repair etcd cp1"
+    ),
     "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), WAITS),
     "a host joins while the upgrade of a component waits": Case(
         1, (f"{UPGRADE} --component=etcd --window=02:00-05:00", "settle", "join n3 worker"), WAITS

@@ -152,10 +152,10 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
     if members - len(ended) >= needed and not all(each.failed for each in reports.values()):
         return
     todo = [*power_on(away)]
-    if members - len(lost) >= needed and (first := ", ".join(name for name in ended if name not in lost)):
-        todo.append(
-            fixes.by_hand(f"repair etcd on {first} first (see above); the other members are then rebuilt automatically")
-        )
+    # Also if too many are lost: one of those may be a learner, which the quorum does not need.
+    if first := ", ".join(name for name in ended if name not in lost):
+        then = "; the other members are then rebuilt automatically" if members - len(lost) >= needed else ""
+        todo.append(fixes.by_hand(f"repair etcd on {first} first (see above){then}"))
         if overview.cluster.component("etcd").extra_args:
             when = "if etcd exits because of one of its extraArgs, correct it; this needs no quorum and keeps the data"
             todo.append(fixes.by_hand(when, "kfctl", "config", "edit"))

@@ -54,7 +54,7 @@ def _paused(overview: Overview) -> Iterator[Problem]:
 
 def _why(stopped: OperationState) -> str:
     where = next((phase.title for phase in stopped.phases if phase.status == "failed"), "")
-    return f"{where}: {stopped.error}" if where else stopped.error
+    return f"{where}: {stopped.error.removeprefix(f'{where}: ')}" if where else stopped.error
 
 
 def _ways_on(stopped: OperationState, overview: Overview) -> tuple[Fix, ...]:
