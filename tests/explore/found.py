@@ -76,6 +76,11 @@ FOUND = {
     "the first member of a restore exits while a learner joins": Case(
         3, (RESTORE, RESTORE, "break etcd cp1"), "ComponentUnhealthy: repair etcd cp1"
     ),
+    "the last old member is rebuilt at the new version before a rollback": Case(
+        3,
+        ("break-new etcd cp1", UPGRADE, "settle", "corrupt cp1", "settle", "kfctl upgrade rollback"),
+        "resume upgrade",
+    ),
     "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), WAITS),
     "a host joins while the upgrade of a component waits": Case(
         1, (f"{UPGRADE} --component=etcd --window=02:00-05:00", "settle", "join n3 worker"), WAITS

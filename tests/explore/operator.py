@@ -13,7 +13,7 @@ from kubefort.model.fixes import Fix
 from kubefort.model.health import Problem, Reason
 
 from tests.explore import steps
-from tests.explore.host import COMPONENTS, ETCD
+from tests.explore.host import COMPONENTS
 from tests.explore.promises import Violation
 from tests.explore.simulation import Simulation
 
@@ -117,7 +117,9 @@ class Operator:
         words = {*re.findall(r"[\w-]+", f"{finding.message} {finding.detail} {fix}"), *finding.hosts, finding.subject}
         for host in (each for each in simulation.hosts if each.name in words and each.up):
             for component in (each for each in COMPONENTS if each in words):
-                if component in host.broken or (component != ETCD and component in host.bad_releases):
+                if component in host.broken or (
+                    component in host.bad_releases and steps.can_repair(simulation, host, component)
+                ):
                     return f"repair {component} {host.name}"
         if fix.arguments == ("kfctl", "config", "edit") and "extraArgs" in words:
             bad = {name for host in simulation.hosts for name in host.bad_flags if name in words and name in host.logs}

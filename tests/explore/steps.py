@@ -6,7 +6,7 @@ join NAME ROLE            join a new host
 die HOST                  cut its power; `return HOST` powers it on
 lose HOST                 cut its power for good
 break COMPONENT HOST      the component exits until a person repairs it
-break-new COMPONENT HOST  the same, but only at the versions that the host has not installed; etcd cannot be repaired
+break-new COMPONENT HOST  the same, but only at the versions that the host has not installed; see can_repair
 break-flags COMPONENT HOST
                           the component exits for as long as it has one of its present extra flags
 repair COMPONENT HOST     repair it by hand
@@ -26,7 +26,8 @@ import shlex
 import grpc.aio
 from kubefort_coordinator.features.backups import snapshots
 
-from tests.explore.host import ETCD
+from tests.explore.etcd import minor
+from tests.explore.host import ETCD, Host
 from tests.explore.simulation import Simulation
 
 BUDGET = {
@@ -96,9 +97,8 @@ def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> b
             return host.up != was_up
         case "repair":
             host.broken.discard(component)
-            host.bad_releases = {
-                name: each for name, each in host.bad_releases.items() if name != component or name == ETCD
-            }
+            if can_repair(simulation, host, component):
+                host.bad_releases.pop(component, None)
         case "break-new" if component in host.installed:
             current = host.installed[component].release
             host.bad_releases[component] = {each for each in simulation.etcd_versions if each > current}
@@ -119,6 +119,14 @@ def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> b
         case _:
             raise ValueError(f"unknown step {fault}")
     return True
+
+
+def can_repair(simulation: Simulation, host: Host, component: str) -> bool:
+    """Return whether a person gets a new version to start. For etcd, only once there is no way back."""
+    if component != ETCD or ETCD not in host.bad_releases:
+        return True
+    used = {each.member.raft.version for each in simulation.members if each.member and each.spec and each.spec.etcd}
+    return any(minor(simulation.etcd_versions[each]) in used for each in host.bad_releases[ETCD])
 
 
 def kfctl(simulation: Simulation, *arguments: str) -> bool:

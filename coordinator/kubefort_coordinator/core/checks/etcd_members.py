@@ -63,13 +63,16 @@ def etcd_source(coordinator: Coordinator, host: HostRecord) -> str:
 def can_return_to(coordinator: Coordinator, old: str) -> bool:
     """Return whether etcd `old` can still read the data: etcd converts it once every member runs a newer minor version.
 
-    A member that keeps exiting has not run that version if its data says so or, failing that, if it was never healthy.
+    A member that keeps exiting has not run that version if its data says so or, failing that, if it is the only one and
+    was never healthy. One of several may have been replaced, and then the others did not wait for it.
     """
-    for host in coordinator.hosts.control_planes("etcd"):
+    members = [host for host in coordinator.hosts.control_planes("etcd") if host.etcd is not None]
+    for host in members:
         if minor_of(coordinator.bundles.get(etcd_source(coordinator, host)).etcd_version) == minor_of(old):
             return True
         found = failure(coordinator, host.name) if has_exited(coordinator, host.name) else None
         is_new = not host.node_upgrade.done if host.node_upgrade else bool(host.attempt and "etcd" in host.overrides)
+        is_new &= len(members) == 1
         if found and (minor_of(found.data_version) == minor_of(old) if found.data_version else is_new):
             return True
     return False
