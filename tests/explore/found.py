@@ -81,6 +81,14 @@ FOUND = {
         ("break-new etcd cp1", UPGRADE, "settle", "corrupt cp1", "settle", "kfctl upgrade rollback"),
         "resume upgrade",
     ),
+    "the restored data is lost before the restore has ended": Case(
+        3,
+        (
+            *("corrupt cp1", "corrupt cp2", "corrupt cp3", RESTORE),
+            *("kfctl operation abort etcd-restore-3", "settle", "corrupt cp1"),
+        ),
+        "kfctl restore --snapshot",
+    ),
     "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), WAITS),
     "a host joins while the upgrade of a component waits": Case(
         1, (f"{UPGRADE} --component=etcd --window=02:00-05:00", "settle", "join n3 worker"), WAITS

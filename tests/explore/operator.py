@@ -104,8 +104,9 @@ class Operator:
             self._tried.add(key)
             self.log.append(f"no effect: {line}" + f": {self.simulation.output[-250:]!r}" * line.startswith("kfctl"))
             return False
+        is_repeated = line.startswith("kfctl") and any(each.endswith(f": {line}") for each in self.log)
         self.log.append(f"{finding.reason}: {line}")
-        if is_repair or finding.reason == Reason.HOST_PAUSED:
+        if (is_repair and not is_repeated) or finding.reason == Reason.HOST_PAUSED:
             self._tried.clear()
         elif not line.startswith("kfctl operation abort"):  # it leads to other fixes, each of which may need it again
             self._tried.add(key)

@@ -492,6 +492,11 @@ def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     return "refused" if stopped.arguments.get("discard") else "destructive"  # see RequireLostQuorum
 
 
+def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
+    """Return False if the data that it has restored is lost again. Only a new restore replaces it."""
+    return not (_is_replaced(coordinator) and etcd_repair.damage(coordinator, str(stopped.arguments["host"])))
+
+
 OPERATION_TYPE = OperationType(
     name="etcd-restore",
     arguments=RestoreArguments,
@@ -508,4 +513,5 @@ OPERATION_TYPE = OperationType(
     warnings=warnings,
     check_again=checked_by_phases,
     resume_risk=resume_risk,
+    resumed_by_request=resumed_by_request,
 )
