@@ -81,13 +81,21 @@ FOUND = {
         ("break-new etcd cp1", UPGRADE, "settle", "corrupt cp1", "settle", "kfctl upgrade rollback"),
         "resume upgrade",
     ),
-    "the restored data is lost before the restore has ended": Case(
+    "all data is lost, also what an aborted restore has restored": Case(
         3,
         (
             *("corrupt cp1", "corrupt cp2", "corrupt cp3", RESTORE),
             *("kfctl operation abort etcd-restore-3", "settle", "corrupt cp1"),
         ),
         "kfctl restore --snapshot",
+    ),
+    "the member of an aborted join keeps the quorum": Case(
+        3,
+        (
+            *("join n5 control-plane", "settle", "join n6 control-plane", "phases 3"),
+            *("kfctl operation abort join-4", "settle", "corrupt cp1", "corrupt cp2"),
+        ),
+        "JoinUnfinished",
     ),
     "a member is corrupt while an upgrade waits": Case(3, (f"{UPGRADE} --window=02:00-05:00", "corrupt cp2"), WAITS),
     "a host joins while the upgrade of a component waits": Case(

@@ -144,7 +144,9 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
     lost = [name for name, cause in causes.items() if cause is not None and cause.unusable]
     away = [host.name for host in planes if host.unreachable]
     stopped = [name for name, status in statuses.items() if name not in reports and _has_no_member(status)]
-    members = len(planes) - len(stopped)
+    joining = (host for host in overview.known_hosts if host.role == CONTROL_PLANE and host.stage != "node")
+    voters = [host for host in joining if host.connected and host.status and _serves(host.status)]
+    members = len(planes) - len(stopped) + len(voters)
     running, needed = members - len(ended) - len(away), members // 2 + 1
     if not statuses or running >= needed or (not members and overview.running):
         return
@@ -171,6 +173,10 @@ def _quorum(overview: Overview) -> Iterator[Problem]:
     )
     why = "; ".join(text.format(", ".join(names)) for names, text in causes_in_words if names)
     yield Problem(Reason.ETCD_QUORUM_LOST, what if members else "etcd is stopped on all hosts", why, tuple(todo))
+
+
+def _serves(status: NodeStatus) -> bool:
+    return (report := status.condition("etcd")) is not None and report.ok
 
 
 def _has_no_member(status: NodeStatus) -> bool:
