@@ -94,7 +94,7 @@ FOUND = {
         (
             *("die cp1", 'apply {"components": {"kube-apiserver": {"extraArgs": {"event-ttl": "2h"}}}}', "phases 8"),
             *("kfctl node remove w1 --force --no-drain", "kfctl node remove cp1 --force", "break kubelet cp2"),
-            *(f"{UPGRADE} --on-unreachable=skip", "phases 22", ETCD_SETTING, "phases 3", "days 1", "corrupt cp3"),
+            *(f"{UPGRADE} --on-unreachable=skip", "phases 22", ETCD_FLAG, "phases 3", "days 1", "corrupt cp3"),
             *("kfctl upgrade rollback", "phases 8", RESTORE, "kfctl operation abort etcd-restore-13", "phases 32"),
             "corrupt cp2",
         ),

@@ -7,6 +7,7 @@ kubelet and the API server have no such flag.
 from __future__ import annotations
 
 import json
+import os
 import re
 import tempfile
 from collections.abc import Callable, Collection, Sequence
@@ -59,7 +60,7 @@ async def file_blocker(
     command = [str(binary), *flags, "--write-config-to=/dev/null"]
     if component == SCHEDULER:
         command += ("--secure-port=0", "--master=http://127.0.0.1:0")
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory(dir=os.environ.get("RUNTIME_DIRECTORY")) as directory:  # /tmp is read-only
         path = Path(directory, "config.json")
         path.write_text(json.dumps(document))
         result = await run(*command, f"--config={path}", timeout=TIMEOUT_S, check=False)

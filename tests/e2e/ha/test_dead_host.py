@@ -98,13 +98,15 @@ def test_a_join_command_works_while_its_first_host_is_off(operator: Operator, la
     operator.workers.append(new)
 
 
-def test_doctor_names_two_dead_hosts_and_suggests_only_power(operator: Operator, lab: Lab) -> None:
+def test_doctor_names_two_dead_hosts_and_suggests_power_first(operator: Operator, lab: Lab) -> None:
     first, second, third = operator.control_planes
     second.cut_power()
     operator.retry("no coordinator leads", lambda: not operator.leaders(), 60)
     found = findings(third)
     assert (found[0]["reason"], found[0]["hosts"]) == ("HostUnreachable", ["cp1", "cp2"])
-    assert not [line for each in found for line in commands(each) if "restore" in line or "defrag" in line]
+    todo = [(fix["kind"], fix["destructive"]) for fix in found[0]["fixes"]]
+    assert todo == [("power-on", False), ("power-on", False), ("run", True)], "a restore is the last resort"
+    assert not [line for each in found[1:] for line in commands(each) if "restore" in line or "defrag" in line]
     lab.restore_power(first, second)
     operator.retry("kfctl status is healthy", lambda: third.run("kfctl", "status"), 300)
 

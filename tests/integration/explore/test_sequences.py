@@ -60,3 +60,16 @@ def test_a_new_leader_knows_when_a_wait_began_and_a_resume_forgets_it() -> None:
             steps.take(simulation, line)
         simulation.loop.run_for(10.0)
         assert since() > began + 200
+
+
+def test_a_rotation_does_not_repeat_a_finished_step_after_a_removal() -> None:
+    with cluster(1) as simulation:
+        steps.take(simulation, "kfctl certs rotate ca")
+        while simulation.coordinator.records.require_host("cp1").key_step != "use":
+            steps.take(simulation, "phases 1")
+        for line in ("lose w2", "settle", "kfctl node remove w2 --force --no-drain", "settle"):
+            steps.take(simulation, line)
+        assert steps.take(simulation, "kfctl operation resume rotate-3"), simulation.output
+        steps.take(simulation, "settle")
+        (state,) = (each for each in simulation.operations if each.kind == "rotate")
+        assert (state.status, [each.name for each in state.phases].count("record-key-step")) == ("succeeded", 2)

@@ -62,6 +62,7 @@ class OperationType(Generic[A]):
             only a new request can tell that the reason for that still exists. It is called for each overview.
         replan: Returns the arguments for the hosts that exist now. If they differ, the phases start over.
         follows_joins: Whether `replan` also adds hosts. The operation then begins again, and lets a host join first.
+        start_over: Called instead of `begin` before the phases start over without the hosts that were removed.
         rechecks: The names of the phases that run again after a resume, although they were done.
         withdraw: Undoes `begin`, as far as the hosts have not changed, after a phase has raised Withdrawn.
         preempts: Returns whether the new operation aborts a running one, whatever their needs are.
@@ -91,6 +92,7 @@ class OperationType(Generic[A]):
     resume_risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
     replan: Callable[[A, Coordinator], A] = unchanged
     follows_joins: bool = False
+    start_over: Callable[[Coordinator], None] = lambda coordinator: None
     rechecks: tuple[str, ...] = ()
     withdraw: Callable[[Coordinator], None] = lambda coordinator: None
     preempts: Callable[[A, OperationRecord, Coordinator], bool] = lambda arguments, running, coordinator: False

@@ -381,12 +381,13 @@ class Runner:
                 self._records.put_operation(record)
             planned = msgspec.convert(record.arguments, kind.arguments)
             arguments = planned if kind.follows_joins else kind.replan(planned, self._coordinator)
-            phases = kind.phases(arguments, self._coordinator)
-            journalled = [(each.name, each.host) for each in record.state.phases]
             if arguments != planned:
+                kind.start_over(self._coordinator)
                 record = msgspec.structs.replace(
                     record, arguments=journal.stored(arguments), hosts=kind.hosts(arguments)
                 )
+            phases = kind.phases(arguments, self._coordinator)
+            journalled = [(each.name, each.host) for each in record.state.phases]
             if arguments != planned or [(each.name, each.host) for each in phases] != journalled:
                 # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
                 journal.update(self._records, record, phases=journal.of_phases(phases))

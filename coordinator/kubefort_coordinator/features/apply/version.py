@@ -106,6 +106,6 @@ def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:
     oldest = min((parse(version_of(record, host)) for host in coordinator.hosts.members()), key=sort_key)
     try:
         settings.check(settings.resolve(change, coordinator), coordinator, str(oldest))
-    except InvalidInput:
+    except (InvalidInput, Refused):
         return False
     return True

@@ -160,13 +160,17 @@ def _check_step(arguments: RotateArguments, rotation: Rotation | None) -> None:
 def begin(arguments: RotateArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.require_cluster()
     if record.rotation is not None:
-        coordinator.publisher.update_cluster(
-            rotation=msgspec.structs.replace(record.rotation, begun=record.rotation.finished)
-        )
+        skip_finished_steps(coordinator)
         return
     for key in arguments.keys:
         coordinator.pki.ensure_key(key, record.key_versions.get(key, 1) + 1, record.cluster.key_algorithm)
     coordinator.publisher.update_cluster(rotation=Rotation(arguments.keys))
+
+
+def skip_finished_steps(coordinator: Coordinator) -> None:
+    """Leave those steps out of the phases. They would wait for a CA bundle that a later step has replaced."""
+    if rotation := coordinator.records.require_cluster().rotation:
+        coordinator.publisher.update_cluster(rotation=msgspec.structs.replace(rotation, begun=rotation.finished))
 
 
 def unfinished(coordinator: Coordinator) -> Iterator[Problem]:
@@ -308,6 +312,7 @@ OPERATION_TYPE = OperationType(
     resolve=resolve,
     check=check,
     replan=rollout.without_removed,
+    start_over=skip_finished_steps,
     begin=begin,
     ended=rollout.ended,
     warnings=warnings,

@@ -120,6 +120,11 @@ def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     return "refused" if is_forced and decision.may_be_alive(coordinator, stopped.hosts[0]) else "none"
 
 
+def resumed_by_request(stopped: OperationRecord, coordinator: Coordinator) -> bool:
+    """Return False if the new member has joined, and has lost its data too. Only a new rebuild replaces it."""
+    return stopped.state.phases[1].status != "done" or decision.damage(coordinator, stopped.hosts[0]) is None
+
+
 OPERATION_TYPE = OperationType(
     name="rebuild-etcd",
     arguments=RebuildEtcdArguments,
@@ -130,5 +135,5 @@ OPERATION_TYPE = OperationType(
     check=check,
     check_again=checked_by_phases,
     resume_risk=resume_risk,
-    rechecks=(RetireEtcdMember.name, JoinEtcd.name),  # the new member may have lost its data too
+    resumed_by_request=resumed_by_request,
 )
