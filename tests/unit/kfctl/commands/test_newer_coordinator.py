@@ -17,7 +17,7 @@ from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 
 NEW: Any = "Novel"
-PROBLEM = Problem(NEW, "a new problem", fixes=(Fix(NEW, ("kfctl", "mend")),))
+PROBLEM = Problem(NEW, "a new problem", fixes=(Fix(NEW, ("kfctl", "call-vendor")),))
 OVERVIEW = Overview(
     "9.9.9",
     1000.0,
@@ -51,7 +51,7 @@ def test_malformed_response_is_still_rejected(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("output", [(), ("-o", "json")])
-@pytest.mark.parametrize(("command", "shown"), [("doctor", "mend"), ("status", NEW), ("operation list", NEW)])
+@pytest.mark.parametrize(("command", "shown"), [("doctor", "call-vendor"), ("status", NEW), ("operation list", NEW)])
 def test_commands_show_them(
     kfctl: Kfctl,
     fake: FakeCoordinator,
