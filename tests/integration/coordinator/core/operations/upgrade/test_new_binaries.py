@@ -245,8 +245,7 @@ async def with_exiting_etcd(
         )
 
 
-@pytest.mark.parametrize("count", [1, 3])
-@pytest.mark.parametrize("repair", ["rollback", "apply"])
+@pytest.mark.parametrize(("count", "repair"), [(1, "rollback"), (1, "apply"), (3, "apply")])
 async def test_new_etcd_that_exits_is_repaired_without_it(
     running: Running, monkeypatch: pytest.MonkeyPatch, count: int, repair: str
 ) -> None:
@@ -274,6 +273,15 @@ async def test_converted_data_is_not_rolled_back(running: Running, monkeypatch: 
     assert (await upgrade(running, options(("cp-1",)))).status == "paused"
     assert etcd_of(spec(running)) == NEW
     assert "3.5.26" in await refusal(running, options(("cp-1",), version=OLD, rollback=True))
+
+
+async def test_last_of_three_members_is_not_rolled_back_if_its_data_is_unreadable(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may have been replaced, and then the other two have converted their data."""
+    await with_exiting_etcd(running, monkeypatch, ENTRIES[:3])
+    assert (await upgrade(running, options(PLANES))).status == "paused"
+    assert "3.5.26" in await refusal(running, options(PLANES, version=OLD, rollback=True))
 
 
 async def test_upgrade_of_only_etcd_can_return_too(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
