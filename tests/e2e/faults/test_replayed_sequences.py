@@ -139,13 +139,15 @@ class Replay:
     def settle(self, expected: Observation) -> None:
         self.operator.retry("the operations end", self._is_idle, SETTLE_S)
         end, findings, seen = time.monotonic() + SAME_S, list[Any](), Observation()
-        while seen != expected and (time.monotonic() < end or not self._is_idle()):
+        while seen != expected and time.monotonic() < end:
             try:
                 findings = self._json("doctor")
                 seen = observation(self._operations(), self.operator.get("nodes")["items"], findings)
             except LabError as error:
                 print(error)
-            time.sleep(0 if seen == expected else 5)
+            if seen != expected and not self._is_idle():  # a repair may begin a minute after the fault
+                self.operator.retry("the operations end", self._is_idle, SETTLE_S)
+                end = time.monotonic() + SAME_S
         for key in (key for key in expected if seen.get(key) != expected[key]):
             self.differences.append(f"{key}: simulated {expected[key]}, real {seen.get(key)}")
             print(self.differences[-1], json.dumps(findings, indent=1))
