@@ -33,7 +33,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
-from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
@@ -45,8 +45,9 @@ from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
 from kubefort_coordinator.features.reconfigure import convert, restart
+from kubefort_coordinator.features.reconfigure.cert_sans import AddCertSANs, RemoveCertSANs
 from kubefort_coordinator.features.reconfigure.convert import record_run_modes
-from kubefort_coordinator.features.reconfigure.load_balancer import WaitForKubeProxy, wait_for_sans
+from kubefort_coordinator.features.reconfigure.load_balancer import WaitForKubeProxy
 from kubefort_coordinator.features.reconfigure.tunnel import HoldTunnel, ReleaseTunnel
 
 ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
@@ -292,43 +293,6 @@ class CheckBgp(Phase):
         skipped = set(self.arguments.skipped)
         hosts = (host for host in coordinator.hosts.members() if host.name not in skipped)
         return Done(await bgp_peers.check_hosts(coordinator, new, hosts, self.arguments.nodes))
-
-
-@dataclass(frozen=True)
-class AddCertSANs(Phase):
-    """Add SANs to the API server certificates."""
-
-    names: tuple[str, ...] = ()
-    name: ClassVar[str] = "add-cert-sans"
-    deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return f"Add {', '.join(self.names)} to the API server certificates"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        return await wait_for_sans(coordinator, self.names)
-
-
-@dataclass(frozen=True)
-class RemoveCertSANs(Phase):
-    """Have the API server certificates issued again without some SANs. A host that is away follows when it returns."""
-
-    names: tuple[str, ...] = ()
-    name: ClassVar[str] = "remove-cert-sans"
-    deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return f"Remove {', '.join(self.names)} from the API server certificates"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        cluster = coordinator.records.require_cluster().cluster
-        kept = tuple(name for name in cluster.cert_sans if name not in self.names)
-        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=kept))
-        names = (host.name for host in coordinator.hosts.control_planes())
-        present = (name for name in names if not coordinator.sessions.disconnected_for(name))
-        return wait_for_all([host_health.not_converged(coordinator, name) for name in present], 1.0)
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,50 @@
+"""The phases that add and remove subject alternative names of the API server certificates."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+import msgspec
+
+from kubefort_coordinator.core.checks import host_health
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Outcome, Phase, wait_for_all
+from kubefort_coordinator.features.reconfigure.load_balancer import wait_for_sans
+
+
+@dataclass(frozen=True)
+class AddCertSANs(Phase):
+    """Add SANs to the API server certificates."""
+
+    names: tuple[str, ...] = ()
+    name: ClassVar[str] = "add-cert-sans"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Add {', '.join(self.names)} to the API server certificates"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        return await wait_for_sans(coordinator, self.names)
+
+
+@dataclass(frozen=True)
+class RemoveCertSANs(Phase):
+    """Have the API server certificates issued again without some SANs. A host that is away follows when it returns."""
+
+    names: tuple[str, ...] = ()
+    name: ClassVar[str] = "remove-cert-sans"
+    deadline: ClassVar[float] = 300.0
+
+    @property
+    def title(self) -> str:
+        return f"Remove {', '.join(self.names)} from the API server certificates"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        cluster = coordinator.records.require_cluster().cluster
+        kept = tuple(name for name in cluster.cert_sans if name not in self.names)
+        coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, cert_sans=kept))
+        names = (host.name for host in coordinator.hosts.control_planes())
+        present = (name for name in names if not coordinator.sessions.disconnected_for(name))
+        return wait_for_all([host_health.not_converged(coordinator, name) for name in present], 1.0)
