@@ -92,6 +92,15 @@ async def stop(host: Host, name: str, ports: tuple[int, ...], data: str) -> None
         await processes.wait_until_gone(name, ports, data, host.root, STOP_TIMEOUT_S)
 
 
+async def stop_orphan(host: Host, name: str, data: str) -> None:
+    """Stop the component's pod if it runs without a manifest. Raises KubefortError.
+
+    `stop` cannot see a container that kubelet is still creating, as it is shortly after a boot.
+    """
+    if not host.path(MANIFESTS / f"{name}.yaml").exists() and _in_pods(host, name, data):
+        await stop(host, name, (), data)
+
+
 def _in_pods(host: Host, name: str, data: str) -> list[int]:
     """Return the component's PIDs that kubelet started. A load balancer is excluded: it may not be Kubefort's."""
     found = []

@@ -15,7 +15,7 @@ from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, restore
 from kubefort.system.paths import ETCD_DATA
 
-from kubefort_agent.host import Host, etcdcopies, processes
+from kubefort_agent.host import Host, etcdcopies, processes, staticpods
 from kubefort_agent.host.etcdlog import member_id
 from kubefort_agent.resources.base import Resource
 
@@ -78,7 +78,10 @@ class EtcdOrigin(Resource):
         return f"{found:x}" == self.token or found == int.from_bytes(restored, "big")
 
     async def _replace(self, host: Host) -> None:
-        if running := processes.masters("etcd", f"--data-dir={host.path(ETCD_DATA)}", host.root):
+        data = f"--data-dir={host.path(ETCD_DATA)}"
+        # kubelet stops such a pod only after it reaches the local API server, which needs the new member.
+        await staticpods.stop_orphan(host, "etcd", data)
+        if running := processes.masters("etcd", data, host.root):
             raise KubefortError(
                 f"cannot replace the etcd data: etcd (process {running[0]}) is still using it",
                 "wait for the agent to stop etcd; if etcd keeps running, stop the service that starts it",

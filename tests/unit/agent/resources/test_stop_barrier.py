@@ -13,10 +13,11 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.model import reasons
 from kubefort.system import files
+from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.host import Host, processes, staticpods
 from kubefort_agent.reconcile.converge import observe
 from kubefort_agent.reconcile.ledger import Ledger
-from kubefort_agent.resources import StaticPod, StopBarrier
+from kubefort_agent.resources import EtcdOrigin, StaticPod, StopBarrier
 
 from tests.support.agent.processes import process
 
@@ -89,9 +90,9 @@ async def test_barrier_converges_if_a_pod_does_not_stop(host: Host, monkeypatch:
         assert await resource.diff(host) == ()
 
 
-async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def done(host: Host, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Return the restarted units and the killed processes, on a host whose kubelet stops no pod."""
     done: list[object] = []
 
     async def restart(unit: str) -> None:
@@ -101,14 +102,44 @@ async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(
         done.append(pid)
         shutil.rmtree(host.path(f"/proc/{pid}"))
 
-    for pid, directory in ((7, "ours"), (8, "theirs")):
-        process(host.root, pid, "etcd", f"--data-dir={directory}")
-        files.write(host.path(f"/proc/{pid}/cgroup"), "0::/kubepods/burstable")
     monkeypatch.setattr(staticpods, "STOP_TIMEOUT_S", 0.0)
     monkeypatch.setattr(host.systemd, "restart", restart)
     monkeypatch.setattr(os, "kill", kill)
+    return done
+
+
+def run_etcd(host: Host, pid: int, directory: object, cgroup: str = "kubepods/burstable") -> None:
+    process(host.root, pid, "etcd", f"--data-dir={directory}")
+    files.write(host.path(f"/proc/{pid}/cgroup"), f"0::/{cgroup}")
+
+
+async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(host: Host, done: list[object]) -> None:
+    run_etcd(host, 7, "ours")
+    run_etcd(host, 8, "theirs")
     await staticpods.stop(host, "etcd", (), "--data-dir=ours")
     assert done == ["kubelet.service", 7]
+
+
+async def test_new_member_replaces_a_pod_that_started_after_it_was_stopped(host: Host, done: list[object]) -> None:
+    origin = EtcdOrigin("abc", "cp1", "")
+    files.write(host.path(ETCD_DATA / "member/snap/db"), "old")
+    await POD.apply(host)
+    await POD.stop(host)
+    run_etcd(host, 7, host.path(ETCD_DATA))
+    await origin.apply(host)
+    assert (done, await origin.diff(host)) == (["kubelet.service", 7], ())
+    assert host.path(origin.aside / "snap/db").read_text() == "old"
+
+
+@pytest.mark.parametrize("started_by", ["a manifest", "a service"])
+async def test_new_member_stops_no_etcd_that_is_meant_to_run(host: Host, done: list[object], started_by: str) -> None:
+    files.write(db := host.path(ETCD_DATA / "member/snap/db"), "old")
+    if started_by == "a manifest":
+        await POD.apply(host)
+    run_etcd(host, 7, host.path(ETCD_DATA), "kubepods" if started_by == "a manifest" else "system.slice/etcd.service")
+    with pytest.raises(KubefortError):
+        await EtcdOrigin("abc", "cp1", "").apply(host)
+    assert (done, db.read_text()) == ([], "old")
 
 
 @pytest.mark.parametrize("then", ["the pod starts", "kubelet exits"])
