@@ -12,6 +12,7 @@ import contextlib
 import os
 import signal
 import time
+from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
@@ -92,13 +93,22 @@ async def stop(host: Host, name: str, ports: tuple[int, ...], data: str) -> None
         await processes.wait_until_gone(name, ports, data, host.root, STOP_TIMEOUT_S)
 
 
-async def stop_orphan(host: Host, name: str, data: str) -> None:
-    """Stop the component's pod if it runs without a manifest. Raises KubefortError.
+async def stop_orphan(host: Host, name: str, data: str, directory: Path) -> None:
+    """Stop the component's pod if it runs without a manifest, on the host's `directory`. Raises KubefortError.
 
     `stop` cannot see a container that kubelet is still creating, as it is shortly after a boot.
     """
-    if not host.path(MANIFESTS / f"{name}.yaml").exists() and _in_pods(host, name, data):
+    found = [] if host.path(MANIFESTS / f"{name}.yaml").exists() else _in_pods(host, name, data)
+    if found and all(_has_mounted(host, pid, directory) for pid in found):
         await stop(host, name, (), data)
+
+
+def _has_mounted(host: Host, pid: int, directory: Path) -> bool:
+    """Return whether a process sees the host's directory. A user's pod can have its own volume at the same path."""
+    try:
+        return host.path(f"/proc/{pid}/root{directory}").samefile(host.path(directory))
+    except OSError:
+        return False
 
 
 def _in_pods(host: Host, name: str, data: str) -> list[int]:

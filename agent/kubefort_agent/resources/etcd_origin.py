@@ -80,7 +80,7 @@ class EtcdOrigin(Resource):
     async def _replace(self, host: Host) -> None:
         data = f"--data-dir={host.path(ETCD_DATA)}"
         # kubelet stops such a pod only after it reaches the local API server, which needs the new member.
-        await staticpods.stop_orphan(host, "etcd", data)
+        await staticpods.stop_orphan(host, "etcd", data, ETCD_DATA)
         if running := processes.masters("etcd", data, host.root):
             raise KubefortError(
                 f"cannot replace the etcd data: etcd (process {running[0]}) is still using it",

@@ -111,6 +111,7 @@ def done(host: Host, monkeypatch: pytest.MonkeyPatch) -> list[object]:
 def run_etcd(host: Host, pid: int, directory: object, cgroup: str = "kubepods/burstable") -> None:
     process(host.root, pid, "etcd", f"--data-dir={directory}")
     files.write(host.path(f"/proc/{pid}/cgroup"), f"0::/{cgroup}")
+    host.path(f"/proc/{pid}/root").symlink_to(host.root)
 
 
 async def test_pod_that_kubelet_missed_is_killed_after_kubelet_restart(host: Host, done: list[object]) -> None:
@@ -131,12 +132,15 @@ async def test_new_member_replaces_a_pod_that_started_after_it_was_stopped(host:
     assert host.path(origin.aside / "snap/db").read_text() == "old"
 
 
-@pytest.mark.parametrize("started_by", ["a manifest", "a service"])
+@pytest.mark.parametrize("started_by", ["a manifest", "a service", "a user"])
 async def test_new_member_stops_no_etcd_that_is_meant_to_run(host: Host, done: list[object], started_by: str) -> None:
     files.write(db := host.path(ETCD_DATA / "member/snap/db"), "old")
     if started_by == "a manifest":
         await POD.apply(host)
-    run_etcd(host, 7, host.path(ETCD_DATA), "kubepods" if started_by == "a manifest" else "system.slice/etcd.service")
+    run_etcd(host, 7, host.path(ETCD_DATA), "system.slice/etcd.service" if started_by == "a service" else "kubepods")
+    if started_by == "a user":
+        host.path("/proc/7/root").unlink()
+        host.path(f"/proc/7/root{ETCD_DATA}").mkdir(parents=True)
     with pytest.raises(KubefortError):
         await EtcdOrigin("abc", "cp1", "").apply(host)
     assert (done, db.read_text()) == ([], "old")
