@@ -89,14 +89,15 @@ class Backups(Feature):
         records = snapshots.listed(coordinator.directory, coordinator.records)
         for record in sorted(records, key=lambda each: not each.verified):  # two names can have the same content
             if sha256 == record.sha256:
-                return _encrypted(coordinator, host, record)
+                return await _encrypted(coordinator, host, record)
             if sha256 == record.data_sha256 and record.data in coordinator.publisher.spec(host).restored_snapshots:
                 audit_call(coordinator, "FetchSnapshot", "name", record.name)
                 return await cleanup.enter_async_context(snapshots.decrypted(coordinator, record))
         return None
 
 
-def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord) -> Path:
+async def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord) -> Path:
+    """Return a snapshot's file. Raises Refused, at which the host goes on without it, unless the file is intact."""
     spec = coordinator.publisher.spec(host)
     if not (spec.is_control_plane and spec.reaches("prepared")):
         raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
@@ -106,6 +107,11 @@ def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord) -> P
         raise Refused(lost)
     if not record.verified:
         raise Refused(f"the coordinator's file of the snapshot {record.name} failed verification")
+    try:
+        await snapshots.require_intact(coordinator, record)
+    except Refused as error:
+        coordinator.events.warn_rarely(host, "SnapshotDamaged", f"{error.message}; {error.hint}")
+        raise
     return snapshots.path(coordinator, record)
 
 

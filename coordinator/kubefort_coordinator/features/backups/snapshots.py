@@ -240,19 +240,26 @@ def _pack(plain: Path, target: Path, key: str, state: dict[str, bytes], recipien
     backup_file.write(target, member, encryption.encrypt(backup_file.archive(state), recipients) if state else b"")
 
 
+async def require_intact(coordinator: Coordinator, record: SnapshotRecord) -> None:
+    """Mark a snapshot bad and raise Refused if its file is missing or its checksum has changed."""
+    source = path(coordinator, record)
+    found = await asyncio.to_thread(files.sha256, source) if source.exists() else ""
+    if found == record.sha256:
+        return
+    current = SNAPSHOT_TABLE.get(coordinator.records, record.name)
+    if current is not None and current.verified == record.verified:  # else it was deleted or added again meanwhile
+        SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(current, verified=0.0))
+    raise Refused(f"{source} is {'damaged: its checksum has changed' if found else 'missing'}", how_to_recover(record))
+
+
 async def verify(coordinator: Coordinator, record: SnapshotRecord) -> None:
     """Test-restore a snapshot; raises KubefortError if that fails.
 
     The snapshot is marked bad only if its file is missing or its checksum has changed. An unchanged file was restored
     before, so any other failure (a killed tool, a timeout, a full disk, a missing key) says nothing about it.
     """
-    tool, source = restore_tool(coordinator), path(coordinator, record)
-    if not source.exists() or await asyncio.to_thread(files.sha256, source) != record.sha256:
-        SNAPSHOT_TABLE.put(coordinator.records, msgspec.structs.replace(record, verified=0.0))
-        raise KubefortError(
-            f"{source} is {'damaged: its checksum has changed' if source.exists() else 'missing'}",
-            how_to_recover(record),
-        )
+    tool = restore_tool(coordinator)
+    await require_intact(coordinator, record)
     require_space_for(coordinator, record.data_size)
     try:
         async with decrypted(coordinator, record) as plain:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import msgspec
@@ -22,12 +23,14 @@ from kubefort_coordinator.core.state.records import OperationRecord, OperatorRec
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup_file, retention, schedule, snapshots
 from kubefort_coordinator.features.backups.backup import write as write_backup
+from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import restore_backup
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.running import Running
+from tests.support.damage import DAMAGES
 
 KEY = encryption.new_key()
 
@@ -163,6 +166,30 @@ async def test_hosts_keep_their_copy_if_the_coordinator_s_is_lost(
     shutil.move(tmp_path / "on-a-host", file)
     await snapshots.verify(coordinator, require_snapshot(coordinator.records, "a"))
     assert require_snapshot(coordinator.records, "a").verified
+
+
+@pytest.mark.parametrize("own", [True, False], ids=["its own file", "its agent's file"])
+@pytest.mark.parametrize("damage", DAMAGES)
+async def test_a_damaged_file_is_not_sent_to_a_host_and_no_longer_counts(
+    running: Running,
+    coordinator: Coordinator,
+    monkeypatch: pytest.MonkeyPatch,
+    damage: Callable[[Path], None],
+    own: bool,
+) -> None:
+    """A host that receives a wrong file tries again for ever. If it is refused, it converges without the file."""
+    record = await save(running, "a")
+    file = snapshots.path(coordinator, record)
+    if not own:
+        monkeypatch.setattr(snapshots, "SNAPSHOTS", coordinator.directory)
+        file = file.rename(coordinator.directory / file.name)
+    async with AsyncExitStack() as cleanup:
+        assert await Backups().file(coordinator, "cp-2", record.sha256, cleanup) == file
+        damage(file)
+        with pytest.raises(Refused):
+            await Backups().file(coordinator, "cp-2", record.sha256, cleanup)
+    assert snapshots.usable(coordinator) == []
+    assert record.artifact in coordinator.publisher.spec("cp-1").snapshots, "another host's copy may be intact"
 
 
 async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
