@@ -17,6 +17,7 @@ from typing import ClassVar, cast
 
 import msgspec
 from kubefort.errors import Unavailable
+from kubefort.model.cluster import CONTROL_PLANE
 
 from kubefort_coordinator.core.checks import etcd_members, vip
 from kubefort_coordinator.core.checks.startup import StartupWatch
@@ -124,7 +125,7 @@ class ChangeHosts(BatchPhase):
         if self.changes(coordinator, host):
             if self.progress.failures or self.progress.reverting:
                 return ""
-            if wait := await self.prepare(coordinator, host):
+            if wait := await self.prepare(coordinator, host) or _absent_control_plane(coordinator, host):
                 return wait
             self._change(coordinator, coordinator.records.require_host(name))
         wait, failure = await self._watch(coordinator, name, reverted=False)
@@ -201,6 +202,12 @@ class ChangeHosts(BatchPhase):
         result = f"but is not healthy: {again}" if again else "and is healthy again"
         self.progress.failures[name] = f"{name}: {failure}; the host was reverted {result}"
         return ""
+
+
+def _absent_control_plane(coordinator: Coordinator, host: HostRecord) -> str:
+    """What `prepare` has checked holds only now. When the host returns, the quorum may depend on it."""
+    is_absent = host.role == CONTROL_PLANE and not coordinator.sessions.session(host.name).connections
+    return f"the agent on {host.name} to connect" if is_absent else ""
 
 
 def _waits_for_external_ca(coordinator: Coordinator, name: str) -> bool:
