@@ -126,6 +126,12 @@ FOUND = {
         ),
         "OperationPaused: kfctl operation resume",
     ),
+    "a rotation starts without a member that the quorum needs when it returns": Case(
+        3, ("die cp1", "settle", "kfctl certs rotate ca", "settle", "corrupt cp3", "settle"), "return cp1"
+    ),
+    "the host of a restore dies, and returns with the older data": Case(
+        1, ("phases 8", RESTORE, "die cp1", "settle", "return cp1", "days 1"), "kfctl accept-data --etcd"
+    ),
 }
 
 REPLAYED = (

@@ -27,12 +27,16 @@ ADVICE = {
 
 @dataclass
 class Operator:
-    """Tries each fix once, and again after a repair has changed the situation. `log` is what was said and done."""
+    """Tries each fix once, and again after a repair has changed the situation. `log` is what was said and done.
+
+    A fix that was refused is tried again after any other has had an effect.
+    """
 
     simulation: Simulation
     log: list[str] = field(default_factory=list)
     findings: list[Problem] = field(default_factory=list)
     _tried: set[object] = field(default_factory=set)
+    _refused: set[str] = field(default_factory=set)
 
     def recover(self) -> None:
         """Raise Violation unless the fixes lead to a healthy cluster, and keep the promises on the way."""
@@ -102,8 +106,11 @@ class Operator:
             return False
         if not steps.take(self.simulation, line):
             self._tried.add(key)
+            self._refused.add(key)
             self.log.append(f"no effect: {line}" + f": {self.simulation.output[-250:]!r}" * line.startswith("kfctl"))
             return False
+        self._tried -= self._refused  # this fix may be what a refusal asked for
+        self._refused.clear()
         is_repeated = line.startswith("kfctl") and any(each.endswith(f": {line}") for each in self.log)
         self.log.append(f"{finding.reason}: {line}")
         if (is_repair and not is_repeated) or finding.reason == Reason.HOST_PAUSED:

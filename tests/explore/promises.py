@@ -41,6 +41,7 @@ class Promises:
         self._found: list[Violation] = []
         self._written: list[str] = []
         self._quorum_since: float | None = None
+        self._older_data_at = 0.0
         self.removable: set[str] = set()
         self.may_lose_data = False
 
@@ -70,7 +71,9 @@ class Promises:
     def _snapshots_on_time(self) -> None:
         coordinator, now = self._simulation.coordinator, self._simulation.loop.now
         newest = max((each.created for each in snapshots.usable(coordinator)), default=0.0)
-        if self._quorum_since is not None and now - max(newest, self._quorum_since) > SNAPSHOT_S:
+        if self.may_lose_data and coordinator.records.require_cluster().data_problem:
+            self._older_data_at = now  # an unfinished restore; snapshots of its data would displace better ones
+        if self._quorum_since is not None and now - max(newest, self._quorum_since, self._older_data_at) > SNAPSHOT_S:
             self._broken("snapshots", f"the newest snapshot is {(now - newest) / 3600:.0f} h old, with a quorum")
 
     def after_change(self) -> None:
