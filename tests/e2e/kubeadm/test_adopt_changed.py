@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import re
+import time
 from typing import Any
 
 import pytest
@@ -133,10 +134,11 @@ def change_worker(host: Host) -> None:
 
 
 def reissue(host: Host, name: str, ca: str, subject: str, names: str) -> None:
-    """Replace a serving certificate without telling kubeadm."""
+    """Replace a serving certificate without telling kubeadm. It is not new, or `kfctl certs renew` would keep it."""
     host.run(
         *("openssl", "req", "-x509", "-new", "-days", "365", "-key", f"{PKI}/{name}.key", "-subj", f"/CN={subject}"),
         *("-CA", f"{PKI}/{ca}.crt", "-CAkey", f"{PKI}/{ca}.key", "-out", "/root/new.crt"),
+        *("-not_before", time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() - 3600))),
         *("-addext", f"subjectAltName=DNS:cp1,IP:{host.address},{names}"),
         *("-addext", "basicConstraints=critical,CA:FALSE", "-addext", "extendedKeyUsage=serverAuth,clientAuth"),
     )
