@@ -247,7 +247,9 @@ class FakeKubernetes:
             (host.name, "NotReady" if self.not_ready else "Ready") for host in self.coordinators[-1].hosts.members()
         ]
 
-    async def pages(self, kind: str, api_version: str = "v1") -> AsyncIterator[Sequence[dict[str, Any]]]:
+    async def pages(
+        self, kind: str, api_version: str = "v1", fields: str = ""
+    ) -> AsyncIterator[Sequence[dict[str, Any]]]:
         yield self.pods if kind == "Pod" else await self.list(kind)
 
     async def patch(
