@@ -19,7 +19,7 @@ import msgspec
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
 
-from kubefort_coordinator.core.checks import etcd_members, vip
+from kubefort_coordinator.core.checks import etcd_members, host_health, vip
 from kubefort_coordinator.core.checks.startup import StartupWatch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
@@ -207,7 +207,7 @@ class ChangeHosts(BatchPhase):
 def _absent_control_plane(coordinator: Coordinator, host: HostRecord) -> str:
     """What `prepare` has checked holds only now. When the host returns, the quorum may depend on it."""
     is_absent = host.role == CONTROL_PLANE and not coordinator.sessions.session(host.name).connections
-    return f"the agent on {host.name} to connect" if is_absent else ""
+    return host_health.health_blocker(coordinator, host.name) if is_absent else ""
 
 
 def _waits_for_external_ca(coordinator: Coordinator, name: str) -> bool:

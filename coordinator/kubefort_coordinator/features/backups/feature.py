@@ -112,6 +112,10 @@ async def _encrypted(coordinator: Coordinator, host: str, record: SnapshotRecord
     except Refused as error:
         coordinator.events.warn_rarely(host, "SnapshotDamaged", f"{error.message}; {error.hint}")
         raise
+    except OSError as error:  # it may be readable again later, so the snapshot is not marked
+        unreadable = f"cannot read {snapshots.path(coordinator, record)}: {error.strerror}"
+        coordinator.events.warn_rarely(host, "SnapshotDamaged", unreadable)
+        raise Refused(unreadable) from error
     return snapshots.path(coordinator, record)
 
 

@@ -192,6 +192,15 @@ async def test_a_damaged_file_is_not_sent_to_a_host_and_no_longer_counts(
     assert record.artifact in coordinator.publisher.spec("cp-1").snapshots, "another host's copy may be intact"
 
 
+async def test_an_unreadable_file_is_refused_but_not_marked(running: Running, coordinator: Coordinator) -> None:
+    record = await save(running, "a")
+    snapshots.path(coordinator, record).unlink()
+    snapshots.path(coordinator, record).mkdir()
+    with pytest.raises(Refused):
+        await Backups().file(coordinator, "cp-2", record.sha256, AsyncExitStack())
+    assert require_snapshot(coordinator.records, "a") == record
+
+
 async def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(
     running: Running, coordinator: Coordinator
 ) -> None:
