@@ -177,7 +177,7 @@ async def test_a_damaged_file_is_not_sent_to_a_host_and_no_longer_counts(
     damage: Callable[[Path], None],
     own: bool,
 ) -> None:
-    """A host that receives a wrong file tries again for ever. If it is refused, it converges without the file."""
+    """A host that receives a wrong file tries again forever. If it is refused, it converges without the file."""
     record = await save(running, "a")
     file = snapshots.path(coordinator, record)
     if not own:
