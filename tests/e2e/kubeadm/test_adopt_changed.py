@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import yaml
+from kubefort.pki.ca import SKEW
 
 from tests.lab import Host, Lab, LabError, bundle, each
 from tests.lab.artifacts import CURRENT
@@ -134,11 +135,10 @@ def change_worker(host: Host) -> None:
 
 
 def reissue(host: Host, name: str, ca: str, subject: str, names: str) -> None:
-    """Replace a serving certificate without telling kubeadm. It is not new, or `kfctl certs renew` would keep it."""
+    """Replace a serving certificate without telling kubeadm."""
     host.run(
         *("openssl", "req", "-x509", "-new", "-days", "365", "-key", f"{PKI}/{name}.key", "-subj", f"/CN={subject}"),
         *("-CA", f"{PKI}/{ca}.crt", "-CAkey", f"{PKI}/{ca}.key", "-out", "/root/new.crt"),
-        *("-not_before", time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() - 3600))),
         *("-addext", f"subjectAltName=DNS:cp1,IP:{host.address},{names}"),
         *("-addext", "basicConstraints=critical,CA:FALSE", "-addext", "extendedKeyUsage=serverAuth,clientAuth"),
     )
@@ -334,6 +334,7 @@ def test_adoption_keeps_every_change(operator: Operator) -> None:
 def test_changes_survive_when_kubefort_rewrites_everything(operator: Operator) -> None:
     plane, names = operator.first, "etcd|kube-.*"
     before, certificates = pids(plane, names), {served(plane, port) for port in (6443, 2379)}
+    time.sleep(SKEW.total_seconds() + 1)  # the adoption has issued these, and a renewal keeps what is newer than this
     operator.kfctl("certs", "renew", timeout=300)
     for name in CONTROL_PLANE:
         operator.kfctl("restart", name, timeout=300)
