@@ -145,6 +145,14 @@ class Connections:
         self._reset_before_release()
         self._drain.stop_serving()
 
+    def end_finished_drain(self, now: float) -> None:
+        """End the drain if no connection is established. Those of the new holder's own clients never finish closing."""
+        if now >= self._in_use_at:
+            self._in_use_at = now + _POLL_EARLIEST_S
+            with self._reporting("list"):
+                if not any(tcp_table.in_use(address, tcp_table.ESTABLISHED) for address in self._addresses):
+                    self.end_drain()
+
     def _reset_before_release(self) -> None:
         """Abort this host's connections while it still has the address, without which no reset can be sent."""
         self._jobs["reset"] = self._reset()

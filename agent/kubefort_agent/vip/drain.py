@@ -4,8 +4,9 @@ The old master keeps the VIP on its loopback interface, with a limited lifetime 
 new master, nftables forwards a TCP packet for the VIP to the old master, unless its connection started after the move
 or has a local socket. The old master replies directly to the client.
 
-A drain ends after `drain_s`. After a move away from a slow server it is open-ended, because that server may recover and
-no operation is about to stop it: connections.py keeps the drain going for as long as it has connections.
+A drain ends after `drain_s`, or when the old master's server is down and has no connections. After a move away from a
+slow server it is open-ended, because that server may recover and no operation is about to stop it: connections.py keeps
+the drain going for as long as it has connections.
 
 Connections from the new master itself and from its pods cannot be forwarded, because the kernel drops replies whose
 source is a local address. connections.py resets them at once, and those that remain when the drain ends.

@@ -223,6 +223,9 @@ class Loop:
                 self._connections.end_drain()
                 reason = self._eligibility.status().reason
                 self._events.add("Unhealthy", f"reset the open connections to this host's server: {reason}")
+        elif self._eligibility.down:
+            # While this host has the address, its own clients, such as kube-proxy, reach only its own server.
+            self._connections.end_finished_drain(now)
 
     def _join_group(self, now: float) -> None:
         """Open the sockets and start as a backup. Retry later if the interface or the source address is missing."""

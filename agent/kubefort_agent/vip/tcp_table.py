@@ -23,6 +23,7 @@ _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 20, 21
 _BYTECODE, _SOURCE_IS = 1, 7
 # ESTABLISHED, SYN_SENT, SYN_RECV, FIN_WAIT1 and CLOSE_WAIT: the states in which a client may still wait for data.
 _STATES = sum(1 << state for state in (1, 2, 3, 4, 8))
+ESTABLISHED = 1 << 1
 _SOCKET_ID_SIZE = 48
 _SO_RCVBUFFORCE = 33
 
@@ -36,9 +37,12 @@ def flows(address: bytes) -> Generator[bytes]:
             yield address + client + found[:4]
 
 
-def in_use(address: bytes) -> bool:
-    """Return whether a packed local address has a connection. Raises OSError if the kernel cannot list them."""
-    with contextlib.closing(_sockets(address)) as found:
+def in_use(address: bytes, states: int = _STATES) -> bool:
+    """Return whether a packed local address has a connection in one of the `states`, which is a bit mask.
+
+    Raises OSError if the kernel cannot list the connections.
+    """
+    with contextlib.closing(_sockets(address, states)) as found:
         return next(found, None) is not None
 
 
@@ -56,20 +60,21 @@ def reset(address: bytes) -> Generator[int]:
             yield int(not number)
 
 
-def _sockets(address: bytes) -> Generator[tuple[int, bytes]]:
+def _sockets(address: bytes, states: int = _STATES) -> Generator[tuple[int, bytes]]:
     """Yield the family and the inet_diag_sockid of each socket with this local address (sock_diag(7))."""
     own = socket.AF_INET if len(address) == 4 else socket.AF_INET6
     condition = struct.pack("=BBxxi", own, len(address) * 8, -1) + address
     size = 4 + len(condition)
     only_address = raw_netlink.attribute(_BYTECODE, struct.pack("=BBH", _SOURCE_IS, size, size + 4) + condition)
+    selection = bytes(_SOCKET_ID_SIZE) + only_address
     for family in sorted({own, socket.AF_INET6}):
-        request = _message(_SOCK_DIAG_BY_FAMILY, raw_netlink.DUMP, family, bytes(_SOCKET_ID_SIZE) + only_address)
+        request = _message(_SOCK_DIAG_BY_FAMILY, raw_netlink.DUMP, family, selection, states)
         for body in raw_netlink.query(raw_netlink.SOCK_DIAG, request):
             yield family, body[4 : 4 + _SOCKET_ID_SIZE]
 
 
-def _message(kind: int, flags: int, family: int, rest: bytes) -> bytes:
-    return raw_netlink.message(kind, flags, struct.pack("=BBxxI", family, socket.IPPROTO_TCP, _STATES) + rest)
+def _message(kind: int, flags: int, family: int, rest: bytes, states: int = _STATES) -> bytes:
+    return raw_netlink.message(kind, flags, struct.pack("=BBxxI", family, socket.IPPROTO_TCP, states) + rest)
 
 
 class NewConnections:

@@ -117,6 +117,26 @@ def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Opera
     checks.api_servers_ready(operator)
 
 
+def test_clients_on_the_former_holder_leave_its_api_server_when_that_has_stopped(operator: Operator) -> None:
+    checks.api_servers_ready(operator)
+    previous = checks.one_holder(operator)
+    host = next(each for each in operator.control_planes if each.name == previous)
+
+    def is_local() -> bool:
+        return f" {operator.vip}/" in host.run("ip", "-brief", "address")
+
+    operator.first.run("kfctl", "vip", "move", timeout=180)
+    assert is_local()
+    signal("STOP", "kubelet")(host)  # or it would start the API server again at once
+    try:
+        signal("TERM", "kube-apiserver")(host)
+        until("the drain ends before its 30 seconds are over", lambda: not is_local(), 20)
+        assert host.run("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443", "get", "nodes")
+    finally:
+        signal("CONT", "kubelet")(host)
+    checks.api_servers_ready(operator)
+
+
 def test_at_most_one_holder_and_healthy_hosts_are_preferred(operator: Operator) -> None:
     say(f"KUBEFORT_KILLS={KILLS} KUBEFORT_SEED={SEED}")
     rng, outages = random.Random(SEED), dict[str, list[float]]()

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import signal
 import socket
+import sys
 import time
 
 import pytest
 
-from tests.support.netns.hosts import VIP, VIP6, Lab, wait_for
+from tests.support.netns.hosts import VIP, VIP6, Host, Lab, wait_for
 from tests.support.netns.switch import inside
 from tests.support.netns.traffic import serve, traffic
 
@@ -72,3 +73,36 @@ def test_connections_left_after_the_drain_are_reset(lab: Lab, how: str, drain_s:
         assert idle.recv(9) == b"1\n"
         with pytest.raises(ConnectionResetError):
             idle.recv(9)
+
+
+def test_former_holder_finishes_its_connections_and_uses_the_holder_once_its_server_has_exited(lab: Lab) -> None:
+    one, two, client = lab.host(), lab.host(), lab.host()
+    processes = []
+    for host in (one, two):
+        serve(host)
+        processes.append((host.server, host.spawn(sys.executable, "-m", "http.server", "--bind=127.0.0.1", "8080")))
+        host.vip(drain_s=600, health={"url": "http://127.0.0.1:8080/", "interval_ms": 100})
+        wait_for(lambda host=host: host.status()["health"]["healthy"], "the check passes")  # type: ignore[misc]
+        lab.wait_holder(1)
+    server, readiness = processes[0]
+    assert server is not None
+    wait_for(lambda: two.status()["received"], "the backup receives an advertisement")
+
+    def connect(host: Host) -> socket.socket:
+        return inside(host.namespace, lambda: socket.create_connection((VIP, 6443), 20))
+
+    def who(connection: socket.socket) -> int:
+        connection.sendall(b"?\n")
+        return int(connection.recv(9))
+
+    with connect(one) as own, connect(two) as successors, connect(client) as other:
+        assert [who(each) for each in (own, successors, other)] == [1, 1, 1]
+        assert one.ask("move", to=two.address)["ok"]
+        readiness.kill()
+        wait_for(lambda: one.status()["health"]["cause"] == "refused", "the check fails")
+        time.sleep(1)
+        assert (who(own), who(other)) == (1, 1)
+        server.kill()
+        wait_for(lambda: not one.status()["draining"], "the drain ends")
+    with connect(one) as own:
+        assert who(own) == 2
