@@ -161,7 +161,7 @@ timing: $(READY) apt-test ## Run the integration tests that measure failover tim
 	$(PYTEST) --timeout 300 tests/integration -m "alone and not slow"
 
 .PHONY: test
-test: $(READY) ## Run lint, unit and integration (root, about 10 minutes)
+test: $(READY) ## Run lint, unit and integration (root, 10 to 20 minutes)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test  # apt runs while mypy does
 	@$(MAKE) --no-print-directory unit integration
 
