@@ -29,7 +29,9 @@ def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
     each(lambda host: host.write(*AUTHORIZATION), operator.control_planes)
     settings = {key: value for key, value in fragment(*CASES).items() if key != "etcd"}  # the lab sets etcd's image
-    replace(for_kubeadm(operator), settings=yaml.safe_dump(settings)).build()
+    kubeadm = replace(for_kubeadm(operator), settings=yaml.safe_dump(settings))
+    kubeadm.build()
+    each(kubeadm.keep_network, operator.hosts)
     # The lab installs CoreDNS after `kubeadm init`, which has therefore recorded it as disabled.
     operator.first.run("kubeadm", "init", "phase", "upload-config", "kubeadm", "--config=/root/kubeadm.yaml")
     edited = operator.control_planes[1]
