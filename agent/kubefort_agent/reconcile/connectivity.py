@@ -30,6 +30,8 @@ from kubefort_agent.reconcile.grace import GracePeriods
 
 SIZE = 12_000
 """The bytes that a connection sends and gets back: more than a jumbo frame, so that a wrong MTU shows."""
+LOST_AFTER = 2
+"""After this many retransmissions, the path loses the data: a kernel acknowledges it however slow the agent is."""
 MAX_SECONDS, SERVE_S, MAX_CONNECTIONS = 20.0, 45.0, 64
 SAMPLED_PODS = 3
 
@@ -112,6 +114,7 @@ async def _try(spec: NodeSpec, request: Request, target: Target, pod: Attachment
 
 
 async def _exchange(create: Open, target: Target, token: str) -> None:
+    """Raises OSError if the connection does not open or its data is lost, and InvalidInput if no echo arrives."""
     loop, received = asyncio.get_running_loop(), b""
     with create(_family(target.address), socket.SOCK_STREAM) as connection:
         connection.setblocking(False)
@@ -121,10 +124,15 @@ async def _exchange(create: Open, target: Target, token: str) -> None:
                 await loop.sock_sendall(connection, _message(token))
                 while len(received) < SIZE and (more := await loop.sock_recv(connection, SIZE)):
                     received += more
+        is_lost = _retransmissions(connection) >= LOST_AFTER
     if received != _message(token):
-        raise InvalidInput(
-            f"the connection opens, but {SIZE} bytes do not pass, as if an MTU on the path were too small"
-        )
+        why = f"the connection opens, but {SIZE} bytes do not pass, as if an MTU on the path were too small"
+        raise OSError(why) if is_lost else InvalidInput(why)
+
+
+def _retransmissions(connection: socket.socket) -> int:
+    """Return how often the oldest unacknowledged data has timed out: `tcpi_retransmits` in linux/tcp.h."""
+    return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)[2]
 
 
 def _message(token: str) -> bytes:

@@ -114,7 +114,8 @@ async def failure(attempt: Callable[[], Awaitable[None]], seconds: float = 0.0) 
     finally:
         for task in tasks:
             task.cancel()
-    return min(errors, key=lambda error: isinstance(error, TimeoutError))
+    # A refusal says less than what a later attempt found, because the server may have started in between.
+    return min(errors, key=lambda error: (isinstance(error, TimeoutError), isinstance(error, ConnectionRefusedError)))
 
 
 def describe_error(error: Exception, seconds: float = 0.0) -> str:

@@ -86,6 +86,25 @@ def test_a_packet_filter_is_named_and_its_removal_works(tmp_path: Path, harm: st
     assert inside(tmp_path, body) == ["1 PacketFilter", "0"]
 
 
+def test_lost_data_is_told_from_an_agent_that_does_not_read_it(tmp_path: Path) -> None:
+    body = """
+        import socket
+        from kubefort_agent.host import attachments
+        request = Request("a", "token", "", (Target("pod", "10.244.0.3", 81, "w2"),), 3.0)
+        for harm in ("true", "iptables -A FORWARD -m length --length 900:65535 -j DROP"):
+            sh(f"sysctl -qw net.bridge.bridge-nf-call-iptables=1; {harm}")
+            with attachments.open_socket(host.path("/run/netns/b"), socket.AF_INET, socket.SOCK_STREAM) as listener:
+                listener.bind(("10.244.0.3", 81))
+                asyncio.get_running_loop().call_later(0.3, listener.listen)  # the first attempt is refused
+                (failure,) = (await agent.answer(spec, request)).failures
+            print(failure.dropped, failure.message)
+    """
+    message = (
+        "10.244.0.3:81: the connection opens, but 12000 bytes do not pass, as if an MTU on the path were too small"
+    )
+    assert inside(tmp_path, body) == [f"False {message}", f"True {message}"]
+
+
 @pytest.mark.parametrize(
     "harm",
     ["ip route add blackhole 10.244.0.2/31", "ip rule add prohibit", "sysctl -qw net.ipv4.conf.cni0.forwarding=0"],
