@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from kubefort_coordinator.features.backups.retention import SCHEDULED, series_of
 
 from tests.explore import steps
 from tests.explore.found import REPLAYED
@@ -77,6 +78,8 @@ def simulated(sequences: Iterable[Sequence[str]]) -> list[tuple[str, Observation
             is_wait = line.partition(" ")[0] in ("phases", "settle")
             if not steps.take(second, line) or (is_wait and script and script[-1][0] == "block-drain"):
                 continue
+            if is_wait and not second.is_busy:
+                second.settle()  # the last phase may have ended its operation, whose nodes are uncordoned afterwards
             script.append((line, observe(second) if is_wait and not second.is_busy else None))
     return script
 
@@ -109,8 +112,10 @@ class Replay:
         if word in ("kfctl", "apply"):
             self._phases_before = self._phases_done()
             command = operator.change_command(json.loads(rest))[1:] if word == "apply" else shlex.split(rest)
-            if "NEWEST" in command:
-                newest = max(self._json("etcd", "snapshot", "list"), key=lambda each: each["created"])
+            if "NEWEST" in command:  # the simulation's schedule ran first; here it may run while a node is drained
+                saved = self._json("etcd", "snapshot", "list")
+                requested = (each for each in saved if series_of(each["name"]) != SCHEDULED)
+                newest = max(requested, key=lambda each: each["created"])
                 command = [newest["name"] if each == "NEWEST" else each for each in command]
             if match := _ID.fullmatch(command[-1]):  # scheduled operations take other numbers here
                 command = [*command[:-1], [each["id"] for each in self._operations() if each["kind"] == match[1]][-1]]
