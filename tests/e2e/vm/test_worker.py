@@ -17,6 +17,7 @@ from tests.support.cluster.operator import Operator
 pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
 
 CONTAINERD = "2."
+STACKING = "kernel.apparmor_restrict_unprivileged_unconfined"
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +88,11 @@ def test_join_turns_swap_off_loads_modules_and_runs_a_confined_pod(operator: Ope
     assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
     assert "br_netfilter" not in kernel.modules(vm)
     kernel.deploy(operator, vm.name)
+    vm.run("sysctl", f"{STACKING}=1")
     operator.join(vm)
+    vm.run("sysctl", f"{STACKING}=0")
+    # The agent's unit has fewer privileges than the shell in which the next test runs the checks.
+    assert f"[AppArmor] {STACKING} is 1" in operator.first.run("kfctl", "events", "--host", vm.name, "-o", "json")
     with operator.steps.step("join to an answer through the Service"):
         kernel.wait_for_service(operator, vm)
     check(operator, vm, "the join")
@@ -100,7 +105,7 @@ def test_preflight_warns_exactly_if_apparmor_denies_signals(
     operator: Operator, vm: Host, restricted: int, outcome: str
 ) -> None:
     """1 is Ubuntu 26.04's default, and 0 is Debian's."""
-    vm.run("sysctl", f"kernel.apparmor_restrict_unprivileged_unconfined={restricted}")
+    vm.run("sysctl", f"{STACKING}={restricted}")
     script = "sleep 5 & kill $! 2>/dev/null && echo sent || echo denied"
     assert (
         operator.kubectl("exec", f"daemonset/{kernel.NAME}", "-c", "web", "--", "sh", "-c", script).strip() == outcome
