@@ -21,6 +21,8 @@ from kubefort_agent.reconcile.report import Report
 
 RETRY_S = 10.0
 """The first pause after a start or a new error. It doubles up to CHECK_INTERVAL_S."""
+AT_ONCE = 2
+"""The most requested checks that run at a time. Each takes threads and subprocesses from a host that may be busy."""
 
 
 class HealthWatch:
@@ -36,9 +38,16 @@ class HealthWatch:
         self._report, self._spec, self._probes, self._host = report, spec, probes, host
         self._began = 0.0
         self._found: tuple[Check, ...] | None = None
+        self._running: list[asyncio.Task[HostHealth]] = []
 
     async def check(self) -> HostHealth:
-        """Check everything now."""
+        """Check everything now. If AT_ONCE checks are running already, return the result of the newest."""
+        if len(self._running) < AT_ONCE:
+            self._running.append(task := asyncio.create_task(self._check()))
+            task.add_done_callback(self._running.remove)
+        return await asyncio.shield(self._running[-1])
+
+    async def _check(self) -> HostHealth:
         spec, began = self._spec(), time.monotonic()
         if spec is None:
             return HostHealth()

@@ -129,7 +129,7 @@ class Answers:
     skipped: list[str] = field(default_factory=list)
 
 
-async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts = Timeouts()) -> Answers:
+async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts) -> Answers:
     """Ask every connected host once. The question to a host that is late stays open for ANSWER_TIMEOUT_S."""
     answers, durations, checks = Answers(), list[float](), coordinator.questions.health
     asked = [name for name in names if coordinator.sessions.session(name).connections]
@@ -162,6 +162,19 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: Timeouts
     answers.checking += (name for name in outcome.failures if asked_at[name] <= latest)
     answers.skipped = [*(name for name in outcome.failures if asked_at[name] > latest), *outcome.not_asked]
     return answers
+
+
+async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Answers:
+    """Ask every connected host once, and give each BUSY_GRACE_S to answer.
+
+    Use this in a loop. `ask` returns at once for a host that is late, so a loop would add to its load.
+    """
+    asked = [name for name in names if coordinator.sessions.session(name).connections]
+    checks = coordinator.questions.health
+    found = await fan_out(
+        asked, lambda name: checks.ask(name, None, health.BUSY_GRACE_S), timeout=None, at_once=AT_ONCE
+    )
+    return Answers(answered=found.results, timed_out=[*found.failures])
 
 
 def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> list[Problem]:

@@ -78,7 +78,7 @@ class Controller:
         if not coordinator.records.require_cluster().store_epoch:
             own = coordinator.records.settings().address
             others = [name for name in planes if coordinator.records.require_host(name).address != own]
-            answers = (await hosts.ask(coordinator, others)).answered
+            answers = (await hosts.ask_and_wait(coordinator, others)).answered
             size = sum(each.size for each in coordinator.bundles.all())
             for name in others:
                 if name not in answers:

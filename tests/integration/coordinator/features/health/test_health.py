@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
@@ -12,7 +13,7 @@ from kfctl.actions.join import needs_plugin
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.output.status import hosts as hosts_table
-from kubefort.errors import TimedOut, Unavailable
+from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.cluster import HostEntry
 from kubefort.model.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
 from kubefort.model.operation import DrainSettings, NodeArguments, OperationState
@@ -20,6 +21,7 @@ from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Done, Wait
 from kubefort_coordinator.features.health import hosts
 from kubefort_coordinator.features.health import phases as addon_phases
 
@@ -244,6 +246,44 @@ async def test_one_status_reports_a_frozen_agent_and_waits_longer_only_if_a_host
     assert session.status is not None
     session.status = msgspec.structs.replace(session.status, busy=busy)
     assert await reasons(running) == [("AgentNotResponding", "error", "w-1")]
+
+
+async def test_join_waits_for_a_check_that_is_too_slow_for_status(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bootstrap(running)
+    coordinator = running.world.coordinator
+    checks = coordinator.questions.health
+    monkeypatch.setattr(hosts, "ANSWER_TIMEOUT_S", 0.1)
+    running.world.host_named("w-1").health = None
+    assert (await hosts.ask(coordinator, ["w-1"], hosts.Timeouts())).timed_out == ["w-1"]
+    overdue = checks.pending("w-1").keys()
+
+    phase = asyncio.create_task(addon_phases.WaitForAddons(hosts=("w-1",), joining=True).run(coordinator))
+    await running.world.until(lambda: phase.done() or bool(checks.pending("w-1").keys() - overdue))
+    await asyncio.sleep(3 * hosts.SILENT_TIMEOUT_S)
+    assert not phase.done()
+    (id,) = checks.pending("w-1").keys() - overdue
+    checks.answer("w-1", id, HostHealth())
+    assert isinstance(await phase, Done)
+
+
+async def test_join_names_an_agent_that_never_answers(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    await bootstrap(running)
+    coordinator, waited = running.world.coordinator, list[float]()
+
+    async def no_answer(host: str, question: None, timeout: float) -> None:
+        waited.append(timeout)
+        raise TimeoutError
+
+    now = coordinator.monotonic
+    monkeypatch.setattr(coordinator, "monotonic", lambda: now() + sum(waited))
+    monkeypatch.setattr(coordinator.questions.health, "ask", no_answer)
+    phase = addon_phases.WaitForAddons(hosts=("w-1",), joining=True)
+    for _ in range(2):
+        assert isinstance(await phase.run(coordinator), Wait)
+    with pytest.raises(KubefortError, match="AgentNotResponding"):
+        await phase.run(coordinator)
 
 
 async def test_a_failed_drain_is_history_once_kubectl_has_uncordoned_the_node(running: Running) -> None:
