@@ -41,7 +41,7 @@ RUNTIMES = {
 async def check_host(
     spec: NodeSpec, probes: Sequence[Probe], reported: Sequence[Condition], root: Path, grace: GracePeriods
 ) -> HostHealth:
-    """Run all checks concurrently; this takes about 6 s at most.
+    """Run all checks concurrently; this takes about 6 s at most on an idle host.
 
     `reported` are the conditions of the last periodic check. They tell since when a component is unhealthy, and why.
     """

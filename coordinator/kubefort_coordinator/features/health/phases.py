@@ -89,6 +89,9 @@ class WaitForAddons(Phase):
             return Wait(f"the agent on {format_names(disconnected)} to connect", POLL_INTERVAL_S)
         asked_at = coordinator.monotonic()
         answers = await hosts.ask_and_wait(coordinator, remaining)
+        # A long wait for an answer does not show that any problem was resolved meanwhile.
+        delay = max(0.0, coordinator.monotonic() - asked_at - hosts.ANSWER_TIMEOUT_S)
+        self._seen.update({reason: (first, last + delay) for reason, (first, last) in self._seen.items()})
         if len(answers.answered) + len(answers.timed_out) < len(remaining):
             return Wait("an agent to reconnect", POLL_INTERVAL_S)
         self._passed.update(name for name, answer in answers.answered.items() if not answer.checks)
@@ -98,23 +101,20 @@ class WaitForAddons(Phase):
             # CoreDNS is unschedulable, which is reported already.
             failed = [each for each in failed if each.reason not in (Reason.DNS_TIMEOUT, Reason.DNS_FAILED)]
         failed += hosts.unchecked(coordinator, answers, hosts.SILENT_ERROR_S)
-        return self._wait(coordinator, failed, asked_at) or Done("\n".join(map(_describe, (*problems, *failed))))
+        return self._wait(coordinator, failed) or Done("\n".join(map(_describe, (*problems, *failed))))
 
     def _is_ignored(self, coordinator: Coordinator) -> bool:
         ignored = (each for name in self.hosts[:1] for each in coordinator.publisher.spec(name).ignored_checks)
         return ADDONS_CHECK.lower() in map(str.lower, ignored)
 
-    def _wait(self, coordinator: Coordinator, problems: Sequence[Problem], asked_at: float = math.inf) -> Wait | None:
-        """Return None if only warnings remain and their time is up. Raises KubefortError for such an error.
-
-        `asked_at` is when the check began. The time that it took does not count as a time without the problem.
-        """
+    def _wait(self, coordinator: Coordinator, problems: Sequence[Problem]) -> Wait | None:
+        """Return None if only warnings remain and their time is up. Raises KubefortError for such an error."""
         now, waiting = coordinator.monotonic(), []
         for problem in problems:
             fatal = _FATAL.get(problem.reason, problem.severity == "error")
             timeout = TIMEOUTS_S.get(problem.reason, ERROR_TIMEOUT_S if fatal else WARNING_TIMEOUT_S)
             first, last = self._seen.get(problem.reason, (now, now))
-            first = first if min(now, asked_at) - last < RESOLVED_S else now
+            first = first if now - last < RESOLVED_S else now
             self._seen[problem.reason] = first, now
             if now - first < timeout:
                 waiting.append(problem)

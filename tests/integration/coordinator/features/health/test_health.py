@@ -268,11 +268,24 @@ async def test_join_waits_for_a_check_that_is_too_slow_for_status(
     assert isinstance(await phase, Done)
 
 
+async def test_an_answer_after_an_abort_ends_the_silence_of_its_host(running: Running) -> None:
+    await bootstrap(running)
+    checks = running.world.coordinator.questions.health
+    running.world.host_named("w-1").health = None
+    asking = asyncio.create_task(hosts.ask_and_wait(running.world.coordinator, ["w-1"]))
+    await running.world.until(lambda: bool(checks.pending("w-1")))
+    (id,) = checks.pending("w-1")
+    asking.cancel()
+    await asyncio.wait({asking})
+    checks.answer("w-1", id, HostHealth())
+    assert (checks.silent, checks.unanswered) == ({}, {})
+
+
 async def test_join_names_an_agent_that_never_answers(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await bootstrap(running)
     coordinator, waited = running.world.coordinator, list[float]()
 
-    async def no_answer(host: str, question: None, timeout: float) -> None:
+    async def no_answer(host: str, question: None, timeout: float, if_silent: float) -> None:
         waited.append(timeout)
         raise TimeoutError
 
