@@ -123,6 +123,8 @@ class VirtualMachine(Host):
                 raise HostOff(f"{self.name} is off; its console is in {self.console}")
             if self._socket("ssh").exists():
                 return True
+            if b"end Kernel panic" in self.console.read_bytes()[-500:]:
+                raise HostOff(f"the kernel of {self.name} has panicked; its console is in {self.console}")
             with locked(f"ssh-{self.address}"):
                 master = self._ssh("-M", "-N", "-f", "-oControlPersist=yes")
                 return self._socket("ssh").exists() or run_coded(*master, check=False, timeout=120)[0] == 0
