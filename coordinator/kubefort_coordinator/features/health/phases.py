@@ -157,6 +157,8 @@ class WaitForPods(WaitForAddons):
         if self._seen:  # every change of the cluster runs a phase again
             await asyncio.sleep(RETRY_S)
         results = await check.run(coordinator, self.hosts, check.OPERATION)
+        if results.keys().isdisjoint(self.hosts):
+            return Done(f"pods were not checked on {format_names(self.hosts)}; run `kfctl doctor`")
         found = findings.problems({name: results[name] for name in self.hosts if name in results}, -math.inf)
         self._seen.update({reason: (first, coordinator.monotonic()) for reason, (first, _) in self._seen.items()})
         has_cache = dns_servers(coordinator.records.require_cluster().cluster)[1]  # the operator installs it later

@@ -299,6 +299,19 @@ async def test_join_names_an_agent_that_never_answers(running: Running, monkeypa
         await phase.run(coordinator)
 
 
+async def test_join_says_so_if_the_agent_was_too_slow_for_the_check_of_pods(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_answer(*_: object) -> None:
+        raise TimeoutError
+
+    await bootstrap(running)
+    coordinator, phase = running.world.coordinator, addon_phases.WaitForPods(hosts=("w-1",), joining=True)
+    assert await phase.run(coordinator) == Done("")
+    monkeypatch.setattr(coordinator.questions.pods, "ask", no_answer)
+    assert await phase.run(coordinator) == Done("pods were not checked on w-1; run `kfctl doctor`")
+
+
 async def test_a_failed_drain_is_history_once_kubectl_has_uncordoned_the_node(running: Running) -> None:
     await bootstrap(running)
     api = running.fakes.kubernetes
