@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for
 from tests.support.netns.switch import inside
+from tests.support.servers.processes import suspend
 
 pytestmark = pytest.mark.alone
 
@@ -66,7 +67,10 @@ def group(lab: Lab) -> Iterator[Group]:
 
 def freeze(host: Host, frozen: bool = True) -> None:
     assert host.server is not None
-    host.server.send_signal(signal.SIGSTOP if frozen else signal.SIGCONT)
+    if frozen:
+        suspend(host.server.pid)
+    else:
+        host.server.send_signal(signal.SIGCONT)
 
 
 def who(connection: socket.socket) -> int:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import socket
 import subprocess
 import time
@@ -60,6 +62,12 @@ def run_process(output: Path, *argv: str) -> Iterator[Process]:
         yield process
     finally:
         process.kill()
+
+
+def suspend(pid: int) -> None:
+    """Stop a child process with SIGSTOP, and wait for it: its threads can still answer a request after kill(2)."""
+    os.kill(pid, signal.SIGSTOP)
+    os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
 
 def free_ports(count: int) -> list[int]:

@@ -60,6 +60,7 @@ from kubefort_coordinator.main import list_snapshots
 from tests.support.coordinator.running import ENTRIES, Running, arguments, serving
 from tests.support.coordinator.world import LONG
 from tests.support.servers.etcd import Members
+from tests.support.servers.processes import suspend
 from tests.support.waiting import until
 
 ADDRESS = "192.0.2.1"
@@ -298,7 +299,7 @@ async def test_restore_returns_to_etcd_without_old_state_or_revoked_keys(cluster
 async def test_nothing_leaves_the_coordinator_before_etcd_has_it(cluster: Replicated) -> None:
     coordinator, host = cluster.world.coordinator, cluster.world.host_named("w-1")
     records, process = coordinator.records, cluster.members.processes[0]
-    os.kill(process.pid, signal.SIGSTOP)
+    suspend(process.pid)
     try:  # this test runs in the coordinator's event loop, so it continues only if that loop does
         coordinator.publisher.update_host("w-1", restarts={"kubelet": "now"})
         generation = coordinator.publisher.spec("w-1").generation
@@ -332,7 +333,7 @@ async def test_nothing_leaves_the_coordinator_before_etcd_has_it(cluster: Replic
 async def test_a_snapshot_keeps_its_file_until_etcd_has_its_deletion(cluster: Replicated) -> None:
     coordinator, process = cluster.world.coordinator, cluster.members.processes[0]
     file = snapshots.path(coordinator, await snapshots.create(coordinator, "a"))
-    os.kill(process.pid, signal.SIGSTOP)
+    suspend(process.pid)
     try:
         deletion = asyncio.create_task(snapshots.delete(coordinator, "a"))
         await asyncio.wait({deletion}, timeout=0.5)

@@ -26,6 +26,7 @@ from kubefort_coordinator.features.replication.keyspace import Keyspace
 
 from tests.lab.shell import until
 from tests.support.servers.etcd import Members
+from tests.support.servers.processes import suspend
 
 OpenStore = Callable[[], Awaitable[Store]]
 """Opens the store as the next coordinator would, after a restart or on another host."""
@@ -180,7 +181,7 @@ async def test_writes_during_a_stall_reach_the_file_only_after_etcd(hosts: Hosts
     store.put("host", "a", b"old")
     await store.durable()
     before = store.applied_index.last
-    os.kill(members.processes[0].pid, signal.SIGSTOP)
+    suspend(members.processes[0].pid)
     try:
         numbers = []
         for name in "abcd":
