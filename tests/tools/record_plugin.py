@@ -19,6 +19,12 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     lab.observe()
 
 
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Show a failure at once, because pytest's summary may be an hour away."""
+    if report.failed:
+        print(f"\n{report.longreprtext}")
+
+
 def pytest_sessionfinish(session: pytest.Session) -> None:
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     assert reporter is not None

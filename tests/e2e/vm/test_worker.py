@@ -87,10 +87,10 @@ def test_commands_and_network_faults_work_as_on_a_container(operator: Operator, 
 def test_join_turns_swap_off_loads_modules_and_runs_a_confined_pod(operator: Operator, vm: Host) -> None:
     assert kernel.swap_areas(vm) == kernel.SWAP_AREAS
     assert "br_netfilter" not in kernel.modules(vm)
-    kernel.deploy(operator, vm.name)
     vm.run("sysctl", f"{STACKING}=1")
     operator.join(vm)
     vm.run("sysctl", f"{STACKING}=0")
+    kernel.deploy(operator, vm.name)
     # The agent's unit has fewer privileges than the shell in which the next test runs the checks.
     assert f"[AppArmor] {STACKING} is 1" in operator.first.run("kfctl", "events", "--host", vm.name, "-o", "json")
     with operator.steps.step("join to an answer through the Service"):
