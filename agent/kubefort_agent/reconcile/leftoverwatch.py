@@ -81,13 +81,14 @@ class LeftoverWatch:
         sandboxes, running = await host.containerd.containers(), host.containerd.tasks()
         for result in host.path(RESULTS).glob("*"):
             used |= pod_networks.cached_addresses(result) if _sandbox(result.name) in running else set()
+        starting = {each.sandbox for each in self._seen if pod_networks.address_of(each.path.name) in used}
 
         def is_leaked(each: Leftover) -> bool:
             if each.path.parent == leases:
                 return each.sandbox not in sandboxes and pod_networks.address_of(each.path.name) not in used
             if each.sandbox in sandboxes:  # a torn file can keep containerd from removing the sandbox
                 return each.torn and each.sandbox not in running
-            return _is_result(each.path, network)
+            return each.sandbox not in starting and _is_result(each.path, network)
 
         leaked = list(filter(is_leaked, suspects))
         with contextlib.suppress(BlockingIOError), pod_networks.lock(host.path(leases)):

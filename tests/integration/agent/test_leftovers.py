@@ -110,6 +110,13 @@ async def test_nothing_is_released_while_a_plugin_adds_a_sandbox(host: Host, sta
     assert not await removed(host, {f"{LEASES}/10.0.0.2": f"{GONE}\r\neth0"})
 
 
+async def test_sandbox_that_is_between_two_plugins_keeps_its_cached_results(host: Host, start: Start) -> None:
+    start("ip link set lo up; ip address add 10.0.0.2/32 dev lo", {})
+    starting, leaked = "d" * 64, f"{RESULTS}/cni-loopback-{GONE}-lo"
+    kept = {f"{LEASES}/10.0.0.2": f"{starting}\r\neth0", f"{RESULTS}/cni-loopback-{starting}-lo": "{}"}
+    assert await removed(host, kept | {leaked: "{}"}) == {leaked}
+
+
 async def test_nothing_is_released_while_host_local_holds_its_lock(host: Host) -> None:
     place(host, {f"{LEASES}/lock": ""})
     with host.path(f"{LEASES}/lock").open() as lock:
