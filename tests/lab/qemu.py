@@ -19,7 +19,7 @@ KERNEL_ARGUMENTS = (
     *("root=/dev/nvme0n1", "rootwait", "rw", "console=ttyS0", "net.ifnames=0"),
     *("quiet", "mitigations=off", "init_on_alloc=0", "cryptomgr.notests"),  # speed
     "damon_stat.enabled=0",  # forky's kernel samples memory accesses, which takes a third of an emulated CPU
-    "highres=off",  # Go programs sleep for microseconds, and an emulated timer interrupt takes longer than that
+    "highres=off",  # Go processes sleep for microseconds, and an emulated timer interrupt takes longer than that
     "norandmaps",  # QEMU reuses translated code only at the same address: processes start three times as fast
     *("no_timer_check", "tsc=reliable", "nowatchdog"),  # a busy machine stalls its guests
 )
