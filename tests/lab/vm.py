@@ -28,6 +28,8 @@ EMULATION_TIME_FACTOR = 5.0
 SOCKETS = Path("/run/kubefort-lab")
 """Not in the lab's cache: the path of a Unix socket is limited to 107 bytes."""
 
+POWER_ON = b"\n-- power on --\n"
+"""Separates the boots in a console log."""
 SSH_PORT = 2222
 SSH_OPTIONS = (
     *("BatchMode=yes", "IdentitiesOnly=yes", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null"),
@@ -123,7 +125,7 @@ class VirtualMachine(Host):
                 raise HostOff(f"{self.name} is off; its console is in {self.console}")
             if self._socket("ssh").exists():
                 return True
-            if b"end Kernel panic" in self.console.read_bytes()[-500:]:
+            if b"end Kernel panic" in self.console.read_bytes().rpartition(POWER_ON)[2]:
                 raise HostOff(f"the kernel of {self.name} has panicked; its console is in {self.console}")
             with locked(f"ssh-{self.address}"):
                 master = self._ssh("-M", "-N", "-f", "-oControlPersist=yes")
@@ -141,6 +143,8 @@ class VirtualMachine(Host):
     def _power_on(self) -> None:
         SOCKETS.mkdir(mode=0o700, exist_ok=True)
         self._socket("ssh").unlink(missing_ok=True)
+        with self.console.open("ab") as console:
+            console.write(POWER_ON)
         prefix = self.address.rpartition(".")[0]
         mac = "52:54:" + ":".join(f"{int(part):02x}" for part in self.address.split("."))
         seed = self._file("seed")
