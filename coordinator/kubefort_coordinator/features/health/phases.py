@@ -145,6 +145,7 @@ class CheckNetworkPlugin(WaitForAddons):
 class WaitForPods(WaitForAddons):
     """Run the connectivity check on a sample of `hosts`. With `joining`, a fault of the whole cluster is a warning."""
 
+    _found: list[Problem] = field(default_factory=list, compare=False)
     name: ClassVar[str] = "wait-for-pods"
 
     @property
@@ -157,9 +158,11 @@ class WaitForPods(WaitForAddons):
         if self._seen:  # every change of the cluster runs a phase again
             await asyncio.sleep(RETRY_S)
         results = await check.run(coordinator, self.hosts, check.OPERATION)
-        if results.keys().isdisjoint(self.hosts):
+        found = self._found  # a check that could not run clears nothing
+        if checked := {name: results[name] for name in self.hosts if name in results}:
+            found[:] = findings.problems(checked, -math.inf)
+        elif not found:
             return Done(f"pods were not checked on {format_names(self.hosts)}; run `kfctl doctor`")
-        found = findings.problems({name: results[name] for name in self.hosts if name in results}, -math.inf)
         self._seen.update({reason: (first, coordinator.monotonic()) for reason, (first, _) in self._seen.items()})
         has_cache = dns_servers(coordinator.records.require_cluster().cluster)[1]  # the operator installs it later
         tolerated = [Reason.POD_NOT_CREATED] * self.joining + [Reason.POD_DNS_FAILED] * bool(has_cache)

@@ -19,11 +19,13 @@ from kubefort.model.health import ALLOW_WORKLOADS, BUSY_GRACE_S, HostHealth
 from kubefort.model.operation import DrainSettings, NodeArguments, OperationState
 from kubefort.model.overview import Overview
 from kubefort.model.status import Check, Condition
+from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Wait
 from kubefort_coordinator.features.health import hosts
 from kubefort_coordinator.features.health import phases as addon_phases
+from kubefort_coordinator.features.health.connectivity import check as connectivity
 
 from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.running import Running, arguments, stored_manifests
@@ -310,6 +312,27 @@ async def test_join_says_so_if_the_agent_was_too_slow_for_the_check_of_pods(
     assert await phase.run(coordinator) == Done("")
     monkeypatch.setattr(coordinator.questions.pods, "ask", no_answer)
     assert await phase.run(coordinator) == Done("pods were not checked on w-1; run `kfctl doctor`")
+
+
+async def test_join_keeps_a_fault_of_pods_until_a_check_clears_it(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(*_: object) -> dict[str, Result]:
+        return results
+
+    await bootstrap(running)
+    coordinator, phase = running.world.coordinator, addon_phases.WaitForPods(hosts=("w-1",), joining=True)
+    results = {"w-1": Result((), (Fault("pod", "failed", "timed out"),))}
+    monkeypatch.setattr(connectivity, "run", run)
+    monkeypatch.setattr(addon_phases, "RETRY_S", 0.0)
+    assert isinstance(waiting := await phase.run(coordinator), Wait)
+    results.clear()
+    assert await phase.run(coordinator) == waiting
+    monkeypatch.setattr(addon_phases, "ERROR_TIMEOUT_S", 0.0)
+    with pytest.raises(KubefortError, match="pods on w-1 are cut off"):
+        await phase.run(coordinator)
+    results["w-1"] = Result(("pod",), ())
+    assert await phase.run(coordinator) == Done("")
 
 
 async def test_a_failed_drain_is_history_once_kubectl_has_uncordoned_the_node(running: Running) -> None:
