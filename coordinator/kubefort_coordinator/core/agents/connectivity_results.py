@@ -49,12 +49,14 @@ class ConnectivityResults:
     """The last result of each node, and the limits on new checks.
 
     Attributes:
+        not_started: The nodes that did not start their last pod in time. They are the last choice as peers.
         runs: The names of the checks in progress. All other objects in the namespace are leftovers.
         has_leftovers: Whether there may be any.
         requests: The checks that `kfctl doctor` may start: six a minute.
     """
 
     by_node: dict[str, Result] = field(default_factory=dict)
+    not_started: set[str] = field(default_factory=set)
     runs: set[str] = field(default_factory=set)
     has_leftovers: bool = True
     requests: Budget = field(default_factory=lambda: Budget(0.1, 10))

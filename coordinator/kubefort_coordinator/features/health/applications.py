@@ -33,6 +33,7 @@ class Controller:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._signs: dict[tuple[str, Hashable], float] = {}  # (node or "", sign) → since when; inf once checked
+        self._too_slow_at: dict[str, float] = {}  # node → when it had not started the pod of a check
         self._from_api: set[tuple[str, Hashable]] = set()
         self._read_at, self._checked_at, self._pause = coordinator.monotonic() - READ_S + MIN_PAUSE_S, -math.inf, 0.0
 
@@ -62,6 +63,9 @@ class Controller:
                 if self._signs[each] == math.inf and not (each[0] in results if each[0] else results):
                     self._signs[each] = coordinator.monotonic()
             self._checked_at = coordinator.monotonic()
+            for name, result in results.items():
+                if any((each.step, each.kind) == ("start", "slow") for each in result.faults):
+                    self._too_slow_at[name] = self._checked_at
             kinds = {fault.kind for each in coordinator.connectivity.by_node.values() for fault in each.open}
             longest = MAX_PAUSE_S if "failed" in kinds else MAX_BUSY_PAUSE_S
             self._pause = min(max(MIN_PAUSE_S, 2 * self._pause), longest) if kinds else 0.0
@@ -79,6 +83,21 @@ class Controller:
             await objects.delete(coordinator.kubernetes(), results.runs)
             results.has_leftovers = False
 
+    def _overloaded(self, names: list[str], now: float) -> set[str]:
+        """Return the busy nodes that may still be working on the pod of a check. Another would slow them further.
+
+        A node is not among them if it needs a check to clear an error or a cordon.
+        """
+        coordinator, results = self._coordinator, self._coordinator.connectivity
+        self._too_slow_at = {name: at for name, at in self._too_slow_at.items() if now - at < MAX_BUSY_PAUSE_S}
+        found = set()
+        for name in results.not_started.intersection(self._too_slow_at, names, results.by_node):
+            status, cordon = coordinator.sessions.session(name).status, coordinator.records.require_host(name).cordon
+            has_failed = any(each.kind == "failed" for each in results.by_node[name].faults)
+            if status and status.busy and not has_failed and not (cordon and cordon.needs):
+                found.add(name)
+        return found
+
     def _due(self) -> list[str]:
         """Return the nodes to check now, the most suspect first."""
         coordinator, now = self._coordinator, self._coordinator.monotonic()
@@ -88,7 +107,9 @@ class Controller:
                 signs |= {(name, status.doubtful_since)} if status.doubtful_since else set()
                 signs |= {(name, each.name) for each in status.checks or () if each.severity == "error"}
         self._signs = {each: self._signs.get(each, now - LASTING_S * (each in self._from_api)) for each in signs}
-        new = [each for each, since in self._signs.items() if now - since >= LASTING_S]
+        overloaded = self._overloaded(names, now)
+        names = [name for name in names if name not in overloaded]
+        new = [each for each, since in self._signs.items() if now - since >= LASTING_S and each[0] not in overloaded]
         held = (host.name for host in coordinator.hosts.members() if host.cordon and host.cordon.needs)
         again = [
             *(name for name in held if name not in results),

@@ -147,6 +147,8 @@ class _Run:
         service, wanted = await self._create(api, ports)
         api.timeout = timeout
         addresses = await self._wait_for_pods(api, wanted)
+        results = self.coordinator.connectivity
+        results.not_started = results.not_started.union(wanted).difference(addresses)
         await self._connect(api, service, addresses, wanted)
         self.is_finished = True
 
@@ -169,7 +171,8 @@ class _Run:
         coordinator, known = self.coordinator, self.coordinator.connectivity.by_node
         asked = [name for name in names if _is_usable(coordinator, name)][:SAMPLE]
         others = (name for name in in_service(coordinator) if name not in asked and _is_usable(coordinator, name))
-        peers = sorted(by_age(coordinator, others), key=lambda name: name in known and bool(known[name].open))
+        faulty, late = {name for name in known if known[name].open}, coordinator.connectivity.not_started
+        peers = sorted(by_age(coordinator, others), key=lambda name: (name in faulty, name in late))
         chosen = [*asked, *peers[: max(0, PEERS + 1 - len(asked))]]
 
         nodes = await asyncio.gather(*(api.get("Node", name) for name in chosen))

@@ -272,3 +272,46 @@ async def test_the_controller_starts_pods_once_for_a_sign_and_again_only_while_t
     assert short(await examine(running, thorough=False)) == [("PodUnreachable", "error", ("w-1",))]
     running.world.host_named("w-1").fails = set()
     assert (await checks_in_ten_minutes(), await examine(running, thorough=False)) == (1, ())
+
+
+def pods_on(running: Running, name: str) -> int:
+    return sum(pod["spec"]["nodeName"] == name for pod in running.fakes.kubernetes.check.created)
+
+
+async def test_a_peer_that_is_too_slow_is_avoided_until_it_starts_a_pod(running: Running) -> None:
+    coordinator, found = running.world.coordinator, running.fakes.kubernetes.check
+    found.statuses["w-1"] = {"phase": "Pending"}
+    for _ in range(6):
+        await check.run(coordinator, ["w-3"], check.QUICK)
+    assert pods_on(running, "w-1") == 1
+    found.statuses.clear()
+    await examine(running)
+    found.created.clear()
+    for _ in range(2):
+        await check.run(coordinator, ["w-3"], check.QUICK)
+    assert pods_on(running, "w-1") > 0
+
+
+async def test_new_signs_do_not_pile_pods_on_an_overloaded_node(running: Running) -> None:
+    coordinator, found, now = running.world.coordinator, running.fakes.kubernetes.check, 1e9
+    coordinator.monotonic = lambda: now
+    controller, session = applications.Controller(coordinator), coordinator.sessions.session("w-1")
+    found.statuses["w-1"] = {"phase": "Pending"}
+
+    async def pods_in(seconds: int, *, busy: bool) -> int:
+        nonlocal now
+        found.created.clear()
+        for _ in range(seconds // 10):
+            now += 10
+            assert session.status is not None
+            session.status = msgspec.structs.replace(session.status, doubtful_since=now // 40, busy=busy)
+            await controller.step()
+        return pods_on(running, "w-1")
+
+    assert await pods_in(500, busy=True) == 2
+    assert await pods_in(10, busy=False) == 1
+    assert short(await examine(running, thorough=False)) == [("PodCannotStart", "error", ("w-1",))]
+    assert await pods_in(60, busy=True) > 0
+    found.statuses.clear()
+    await pods_in(60, busy=True)
+    assert await examine(running, thorough=False) == (), "a busy node's error must clear within a minute"
