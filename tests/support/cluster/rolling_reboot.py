@@ -67,13 +67,14 @@ def without_downtime(operator: Operator, address: str) -> None:
     """Assert that every host reboots and returns to service, no request fails, and the PodDisruptionBudget holds."""
     emulated = _is_emulated(operator)
     rate = 4.0 if emulated else 10.0  # all hosts and their clients share this machine's CPUs
+    timeout, interval = (3600, 30) if emulated else (900, 5)  # so does each kfctl that asks for the progress
     before = each(boot_id, operator.hosts)
     load = Load(operator, writes=rate, reads=rate / 2, watches=3, name="rolling-reboot")
     visitors = services.Visitors(address, rate, timeout=15 if emulated else 5)
     with load:
         try:
             with visitors, Available(load, services.NAME) as available, operator.steps.step("reboot all hosts"):
-                reboot_all(operator, 2400 if emulated else 900)
+                reboot_all(operator, timeout, interval)
                 time.sleep(5)  # addresses may return to the last host
             load.settle()
         finally:
