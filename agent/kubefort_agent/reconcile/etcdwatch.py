@@ -13,6 +13,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
 from kubefort_agent.components.probes import health_address
+from kubefort_agent.reconcile.probes import read_metrics
 from kubefort_agent.reconcile.report import Report
 
 INTERVAL_S = 60.0
@@ -88,17 +89,8 @@ class EtcdWatch:
             self._report.warn("etcd", ())
             return
         try:
-            text = await asyncio.to_thread(_fetch, health_address("etcd", spec))
+            text = await asyncio.to_thread(read_metrics, health_address("etcd", spec))
         except (OSError, http.client.HTTPException):
             return  # etcd's condition already reports this
         self._seen.append(Metrics.of(text))
         self._report.warn("etcd", warnings(self._seen[0], self._seen[-1]))
-
-
-def _fetch(address: str) -> str:
-    connection = http.client.HTTPConnection(address, timeout=5.0)
-    try:
-        connection.request("GET", "/metrics")
-        return connection.getresponse().read().decode(errors="replace")
-    finally:
-        connection.close()

@@ -1,4 +1,4 @@
-"""Check the health of this host on request, for `kfctl status`, `doctor`, `init` and `join`.
+"""Check the health of this host on request, for `kfctl status`, `doctor`, `init`, `join` and `upgrade`.
 
 The results never enter the conditions of the NodeStatus, so they do not affect convergence or upgrade gates.
 """
@@ -6,11 +6,14 @@ The results never enter the conditions of the NodeStatus, so they do not affect 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
+from http.client import HTTPException
 from pathlib import Path
 
 import msgspec
 from kubefort.errors import describe
+from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_address, proxy_healthz_url, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
@@ -36,6 +39,7 @@ RUNTIMES = {
     "docker": ("/run/docker.sock", b"GET /_ping HTTP/1.0\r\n\r\n"),
 }
 """Container runtime → its socket, and a request that only a running process answers."""
+_PROXY_SYNCED = re.compile(r"^kubeproxy_sync_proxy_rules_last_timestamp_seconds\S* [1-9]", re.MULTILINE)
 
 
 async def check_host(
@@ -45,11 +49,12 @@ async def check_host(
 
     `reported` are the conditions of the last periodic check. They tell since when a component is unhealthy, and why.
     """
-    conditions, vip_status, services, proxy, runtime = await asyncio.gather(
+    conditions, vip_status, services, proxy, stale, runtime = await asyncio.gather(
         check_components(spec, probes, root, grace),
         _vip_status(spec, grace),
         _services(spec, root, grace),
         _proxy_pod(spec, root, grace),
+        is_proxy_stale(spec),
         check_containerd(spec, root),
     )
     known = {each.name: each for each in reported if not each.ok}
@@ -60,7 +65,9 @@ async def check_host(
         for each in conditions
     )
     checks = (*runtime, *proxy, *services, *_duplicates(spec, root))
-    return HostHealth(conditions, vip_status or {}, checks, vip_unknown=vip_status is None, busy=grace.is_busy())
+    return HostHealth(
+        conditions, vip_status or {}, checks, vip_unknown=vip_status is None, busy=grace.is_busy(), proxy_stale=stale
+    )
 
 
 async def check_cheaply(
@@ -163,6 +170,18 @@ async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[C
     if found.unknown:
         return (Check(Reason.UNKNOWN, "warning", f"{PROXY}: {found.message}"),)
     return () if found.ok else (Check(Reason.PROXY_UNHEALTHY, "error", found.message),)
+
+
+async def is_proxy_stale(spec: NodeSpec) -> bool:
+    """Return HostHealth.proxy_stale. Only the metrics tell: /healthz succeeds before the first sync too."""
+    if not _needs_proxy_pod(spec):
+        return False
+    address = host_port(*proxy_address(spec.cluster, "metricsBindAddress"))
+    try:
+        text = await within(http.TIMEOUT, asyncio.to_thread(http.read_metrics, address, http.TIMEOUT))
+    except (OSError, HTTPException):
+        return True
+    return not _PROXY_SYNCED.search(text)
 
 
 def _needs_proxy_pod(spec: NodeSpec) -> bool:

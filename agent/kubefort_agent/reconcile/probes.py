@@ -26,6 +26,7 @@ TIMEOUT = 3.0
 WRITES_TO = {"etcd": ETCD_DATA, "kube-apiserver": ETCD_DATA, "kubelet": Path("/var/lib/kubelet")}
 MIN_FREE_BYTES = 64 * 2**20
 """etcd's WAL grows by this many bytes at a time, and etcd exits if it cannot."""
+MAX_METRICS_BYTES = 8 * 2**20
 
 
 class Prober:
@@ -113,6 +114,13 @@ class Prober:
         for connection in self._connections.values():
             with contextlib.suppress(OSError):
                 connection.close()
+
+
+def read_metrics(address: str, timeout: float = 5.0) -> str:
+    """Return the Prometheus text that a component serves at HOST:PORT. Raises OSError or HTTPException."""
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=timeout)) as connection:
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read(MAX_METRICS_BYTES).decode(errors="replace")
 
 
 def weighed(found: Condition, grace: GracePeriods) -> Condition:

@@ -197,6 +197,7 @@ class HostHealth(AgentReport, frozen=True):
     vip_unknown  see NodeStatus
     busy         the host is overloaded, which may explain a timeout
     spare_bytes  what Kubefort's state directory can take without coming near the kubelet's eviction threshold
+    proxy_stale  the host needs a kube-proxy pod, and none confirms that it has synced its rules since it started
     """
 
     conditions: tuple[Condition, ...] = ()
@@ -205,6 +206,7 @@ class HostHealth(AgentReport, frozen=True):
     vip_unknown: bool = False
     busy: bool = False
     spare_bytes: int | None = None
+    proxy_stale: bool = False
 
 
 class Problem(AgentReport, frozen=True):

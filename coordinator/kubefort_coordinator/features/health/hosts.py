@@ -170,13 +170,7 @@ async def ask_and_wait(coordinator: Coordinator, names: Sequence[str]) -> Answer
     Use this in a loop. `ask` returns at once for a host that is late, so a loop would add to its load.
     """
     asked = [name for name in names if coordinator.sessions.session(name).connections]
-
-    async def one(name: str) -> HostHealth:
-        # The question stays open after a timeout or an abort, so that a late answer still ends the host's silence.
-        question = coordinator.questions.health.ask(name, None, health.BUSY_GRACE_S, health.BUSY_GRACE_S)
-        return await asyncio.shield(background.start(question))
-
-    found = await fan_out(asked, one, timeout=None, at_once=AT_ONCE)
+    found = await fan_out(asked, coordinator.questions.ask_health, timeout=None, at_once=AT_ONCE)
     return Answers(answered=found.results, timed_out=[*found.failures])
 
 

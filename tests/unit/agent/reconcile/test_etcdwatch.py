@@ -60,7 +60,7 @@ async def test_slow_disk_warning_clears_after_recovery(monkeypatch: pytest.Monke
             yield SERVED.format(fast=sample * 1000 - 900, writes=sample * 1000)
 
     texts, report = served(), Report("cp1")
-    monkeypatch.setattr(etcdwatch, "_fetch", lambda host: next(texts))
+    monkeypatch.setattr(etcdwatch, "read_metrics", lambda host: next(texts))
     watch, seen = EtcdWatch(report, make_spec), []
     for _ in range(SAMPLES * 2):
         await watch.check()

@@ -25,11 +25,14 @@ from kubefort_coordinator.core.operations.upgrade.compatibility import check_com
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.util.text import format_names
 
 SNAPSHOT_COUNT = 10_000
 AT_ONCE = 32
 PROXY_WAIT_S = 120.0
 """kube-proxy takes hours to roll out on a large cluster, and a node that is off can hold it up."""
+PROXY_ANSWER_S = 15.0
 
 
 def plan_of(coordinator: Coordinator) -> UpgradeRecord:
@@ -150,6 +153,7 @@ class UpdateKubeProxy(Phase):
     """
 
     _applied_at: list[float] = field(default_factory=list, init=False, compare=False, repr=False)
+    _synced: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "update-kube-proxy"
 
     @property
@@ -165,11 +169,26 @@ class UpdateKubeProxy(Phase):
             await install(kubernetes, wanted)
             self._applied_at.append(coordinator.monotonic())
         proxy = await kubernetes.get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
-        if proxy is None or not (wait := rollout_status(proxy, len(plan_of(coordinator).skipped))):
+        if proxy is None:
             return DONE
-        if coordinator.monotonic() - self._applied_at[0] < PROXY_WAIT_S:
-            return Wait(wait, 0.5)
-        return Done(f"{wait} after {PROXY_WAIT_S:.0f} s; the rest are replaced while the operation continues")
+        in_time = coordinator.monotonic() - self._applied_at[0] < PROXY_WAIT_S
+        if wait := rollout_status(proxy, len(plan_of(coordinator).skipped)):
+            note = f"{wait} after {PROXY_WAIT_S:.0f} s; the rest are replaced while the operation continues"
+            return Wait(wait, 0.5) if in_time else Done(note)
+        if stale := await self._stale(coordinator):
+            note = f"no confirmation that kube-proxy on {format_names(stale)} has synced its rules"
+            return Wait(f"kube-proxy on {format_names(stale)} to sync its rules", 2.0) if in_time else Done(note)
+        return DONE
+
+    async def _stale(self, coordinator: Coordinator) -> list[str]:
+        """Return the hosts of the newest pods that have not confirmed a sync. A pod is Ready as soon as it starts."""
+        pods = await coordinator.kubernetes().list("Pod", "kube-system", labels="k8s-app=kube-proxy")
+        newest = sorted(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", ""))[-AT_ONCE:]
+        nodes = {pod["spec"].get("nodeName") for pod in newest} - self._synced - {*plan_of(coordinator).skipped}
+        names = sorted(name for name in nodes if name and coordinator.records.host(name))
+        answers = await fan_out(names, coordinator.questions.ask_health, timeout=PROXY_ANSWER_S, at_once=AT_ONCE)
+        self._synced.update(name for name, found in answers.results.items() if not found.proxy_stale)
+        return [name for name in names if name not in self._synced]
 
 
 @dataclass(frozen=True)

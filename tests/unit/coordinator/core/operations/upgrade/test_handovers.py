@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
+from kubefort.model.health import HostHealth
 from kubefort.model.spec import Artifact
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.engine.phase import DONE, Done, Wait
@@ -48,6 +49,9 @@ class Api:
 
     async def apply(self, wanted: Any) -> None:
         self.applied.append(wanted["kind"])
+
+    async def list(self, *_: str, labels: str) -> Any:
+        return [{"metadata": {}, "spec": {"nodeName": name}} for name in self.objects.get(labels, ())]
 
 
 @pytest.fixture
@@ -113,11 +117,10 @@ async def test_lease_is_kept_if_its_holder_may_run(
     assert api.patches == []
 
 
-@pytest.mark.parametrize("finishes", [True, False])
-async def test_kube_proxy_rolls_out_alone_for_a_limited_time(
-    fleet: Fleet, api: Api, monkeypatch: pytest.MonkeyPatch, finishes: bool
-) -> None:
-    coordinator, phase = fleet.coordinator, UpdateKubeProxy()
+@pytest.fixture
+def status(fleet: Fleet, api: Api, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
+    """The status of kube-proxy's DaemonSet in an upgrade, with one pod left to replace."""
+    coordinator = fleet.coordinator
     images = tuple(Artifact("image", name, "0" * 64, 1, f"{name}:1") for name in ("kube-proxy", "coredns"))
     monkeypatch.setattr(coordinator.publisher, "artifacts", lambda: images)
     cluster = replace(fleet.record.cluster, endpoint="192.0.2.100:6443")
@@ -126,6 +129,14 @@ async def test_kube_proxy_rolls_out_alone_for_a_limited_time(
     )
     status = {"desiredNumberScheduled": 4, "updatedNumberScheduled": 3, "numberAvailable": 4}
     api.objects["kube-proxy"] = {"metadata": {"name": "kube-proxy"}, "status": status}
+    return status
+
+
+@pytest.mark.parametrize("finishes", [True, False])
+async def test_kube_proxy_rolls_out_alone_for_a_limited_time(
+    fleet: Fleet, api: Api, status: dict[str, int], finishes: bool
+) -> None:
+    coordinator, phase = fleet.coordinator, UpdateKubeProxy()
     for _ in range(2):
         assert isinstance(await phase.run(coordinator), Wait)
     assert (api.applied.count("DaemonSet"), api.applied.count("Deployment")) == (1, 0)
@@ -134,3 +145,34 @@ async def test_kube_proxy_rolls_out_alone_for_a_limited_time(
     outcome = await phase.run(coordinator)
     assert isinstance(outcome, Done)
     assert (outcome == DONE) == finishes
+
+
+@pytest.mark.parametrize("at_first", [HostHealth(proxy_stale=True), None], ids=["stale", "silent"])
+@pytest.mark.parametrize("syncs", [True, False])
+async def test_a_ready_kube_proxy_counts_once_it_has_synced_its_rules(
+    fleet: Fleet,
+    api: Api,
+    status: dict[str, int],
+    monkeypatch: pytest.MonkeyPatch,
+    at_first: HostHealth | None,
+    syncs: bool,
+) -> None:
+    async def ask_health(host: str) -> HostHealth:
+        asked.append(host)
+        if (answer := answers[host]) is None:
+            raise TimeoutError
+        return answer
+
+    coordinator, phase = fleet.coordinator, UpdateKubeProxy()
+    answers, asked = {"cp1": HostHealth(), "cp2": at_first}, list[str]()
+    monkeypatch.setattr(coordinator.questions, "ask_health", ask_health)
+    api.objects["k8s-app=kube-proxy"] = ["cp1", "cp2", "not-enrolled", None]
+    status["updatedNumberScheduled"] += 1
+    assert await phase.run(coordinator) == Wait("kube-proxy on cp2 to sync its rules", 2.0)
+    if syncs:
+        answers["cp2"] = HostHealth()
+        assert await phase.run(coordinator) == DONE
+    else:
+        fleet.passed += PROXY_WAIT_S
+        assert await phase.run(coordinator) == Done("no confirmation that kube-proxy on cp2 has synced its rules")
+    assert asked == ["cp1", "cp2", "cp2"]
