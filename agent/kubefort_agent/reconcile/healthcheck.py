@@ -39,7 +39,7 @@ RUNTIMES = {
     "docker": ("/run/docker.sock", b"GET /_ping HTTP/1.0\r\n\r\n"),
 }
 """Container runtime → its socket, and a request that only a running process answers."""
-_PROXY_SYNCED = re.compile(r"^kubeproxy_sync_proxy_rules_last_timestamp_seconds\S* [1-9]", re.MULTILINE)
+_PROXY_SYNCED = re.compile(r"^kubeproxy_sync_proxy_rules_last_timestamp_seconds(\S*) [1-9]", re.MULTILINE)
 
 
 async def check_host(
@@ -181,7 +181,9 @@ async def is_proxy_stale(spec: NodeSpec) -> bool:
         text = await within(http.TIMEOUT, asyncio.to_thread(http.read_metrics, address, http.TIMEOUT))
     except (OSError, HTTPException):
         return True
-    return not _PROXY_SYNCED.search(text)
+    synced = _PROXY_SYNCED.findall(text)  # older versions have one value, without labels
+    families = {"IPv6" if ":" in subnet else "IPv4" for subnet in spec.cluster.service_subnets}
+    return not all(any(not labels or family in labels for labels in synced) for family in families)
 
 
 def _needs_proxy_pod(spec: NodeSpec) -> bool:

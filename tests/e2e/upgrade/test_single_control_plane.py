@@ -28,7 +28,9 @@ def operator(lab: Lab) -> Operator:
 def test_upgrade_and_rollback(operator: Operator) -> None:
     operator.add_bundle(bundle.ensure(NEW))
     for command, version in ((("apply", NEW, "--yes"), NEW), (("rollback",), OLD)):
-        operator.kfctl("upgrade", *command, timeout=1200)
+        output = operator.kfctl("upgrade", *command, timeout=1200)
+        assert "Roll out kube-proxy" in output
+        assert "no confirmation that kube-proxy" not in output
         assert checks.kubelets(operator) == {version}
 
 

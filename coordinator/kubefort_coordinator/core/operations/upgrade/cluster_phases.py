@@ -186,7 +186,9 @@ class UpdateKubeProxy(Phase):
         newest = sorted(pods, key=lambda pod: pod["metadata"].get("creationTimestamp", ""))[-AT_ONCE:]
         nodes = {pod["spec"].get("nodeName") for pod in newest} - self._synced - {*plan_of(coordinator).skipped}
         names = sorted(name for name in nodes if name and coordinator.records.host(name))
-        answers = await fan_out(names, coordinator.questions.ask_health, timeout=PROXY_ANSWER_S, at_once=AT_ONCE)
+        ending = {pod["spec"].get("nodeName") for pod in newest if pod["metadata"].get("deletionTimestamp")}
+        asked = [name for name in names if name not in ending]
+        answers = await fan_out(asked, coordinator.questions.ask_health, timeout=PROXY_ANSWER_S, at_once=AT_ONCE)
         self._synced.update(name for name, found in answers.results.items() if not found.proxy_stale)
         return [name for name in names if name not in self._synced]
 

@@ -51,7 +51,7 @@ class Api:
         self.applied.append(wanted["kind"])
 
     async def list(self, *_: str, labels: str) -> Any:
-        return [{"metadata": {}, "spec": {"nodeName": name}} for name in self.objects.get(labels, ())]
+        return self.objects.get(labels, [])
 
 
 @pytest.fixture
@@ -166,8 +166,11 @@ async def test_a_ready_kube_proxy_counts_once_it_has_synced_its_rules(
     coordinator, phase = fleet.coordinator, UpdateKubeProxy()
     answers, asked = {"cp1": HostHealth(), "cp2": at_first}, list[str]()
     monkeypatch.setattr(coordinator.questions, "ask_health", ask_health)
-    api.objects["k8s-app=kube-proxy"] = ["cp1", "cp2", "not-enrolled", None]
+    pods = [{"metadata": {}, "spec": {"nodeName": name}} for name in ("cp1", "cp2", "not-enrolled", None)]
     status["updatedNumberScheduled"] += 1
+    api.objects["k8s-app=kube-proxy"] = [{**pods[0], "metadata": {"deletionTimestamp": "2027-01-01T00:00:00Z"}}]
+    assert await phase.run(coordinator) == Wait("kube-proxy on cp1 to sync its rules", 2.0)
+    api.objects["k8s-app=kube-proxy"] = pods
     assert await phase.run(coordinator) == Wait("kube-proxy on cp2 to sync its rules", 2.0)
     if syncs:
         answers["cp2"] = HostHealth()
