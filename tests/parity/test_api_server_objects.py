@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import copy
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -86,6 +87,26 @@ async def test_operator_changes_are_preserved(version: str, server: ApiServer) -
     assert corefile is not None
     assert deployment["spec"]["replicas"] == 3
     assert corefile["data"]["Corefile"] == ". {\n}\n"
+
+
+@pytest.mark.parametrize("resources", [{}, {"limits": {"cpu": "50m"}}, {"requests": {"cpu": "1"}}])
+async def test_kube_proxy_requests_cpu_unless_it_exists(version: str, server: ApiServer, resources: object) -> None:
+    def container(daemon_set: dict[str, Any]) -> Any:
+        return daemon_set["spec"]["template"]["spec"]["containers"][0]
+
+    async def installed() -> object:
+        await eventually(lambda: install(server.client, [wanted]), but=Unavailable)
+        return container((await stored(server, [wanted]))["DaemonSet kube-proxy"])["resources"]
+
+    wanted = next(each for each in objects(version, server) if each["kind"] == "DaemonSet")
+    path = "/apis/apps/v1/namespaces/kube-system/daemonsets/kube-proxy"
+    assert await installed() == {"requests": {"cpu": "100m"}}
+    await server.client.request("DELETE", path)
+    owners = copy.deepcopy(wanted)
+    container(owners)["resources"] = resources
+    assert await server.client.create_if_missing(owners)
+    assert await installed() == resources
+    await server.client.request("DELETE", path)
 
 
 def kubeconfig(server: ApiServer, directory: Path) -> Path:

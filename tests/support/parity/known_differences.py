@@ -60,6 +60,7 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("super-admin.conf", "/server"): "as admin.conf",
     ("object DaemonSet kube-proxy", "/spec/template/spec/affinity"): "avoids hosts that run kube-proxy themselves",
     ("object DaemonSet kube-proxy", "/spec/template/metadata/annotations"): "a new endpoint recreates the pods",
+    ("object DaemonSet kube-proxy", "/spec/template/spec/containers/0/resources"): "follows endpoints on a busy node",
     (_COREDNS, "/spec/template/spec/tolerations"): "leaves an unreachable node after 30 s instead of 300",
     (_COREDNS, "/spec/template/spec/containers/0/readinessProbe/periodSeconds"): (
         "the first probe fails, so a shorter period makes DNS available 8 s sooner, also after a power failure"

@@ -180,8 +180,8 @@ async def _edits(coordinator: Coordinator, api: KubernetesClient, component: str
         if component_of(ref) == component and (
             live := await api.get(ref.kind, ref.name, ref.namespace, ref.api_version)
         ):
-            ignored = ("metadata", "replicas", *(PLACEMENT if component == DNS else ()))
-            found[ref] = [*differences(own, live, ignored)]
+            owned = PLACEMENT if component == DNS else ("resources",) if ref.kind == "DaemonSet" else ()
+            found[ref] = [*differences(own, live, ("metadata", "replicas", *owned))]
     return {ref: paths for ref, paths in found.items() if paths}
 
 

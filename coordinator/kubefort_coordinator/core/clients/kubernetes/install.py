@@ -24,7 +24,7 @@ async def install(api: KubernetesClient, objects: Iterable[Object]) -> None:
             continue
         if (kind, name) == ("Service", "kube-dns") and (present := await api.get(kind, name, "kube-system")):
             wanted = {**wanted, "spec": {**wanted["spec"], "clusterIP": present["spec"]["clusterIP"]}}  # immutable
-        if kind == "Deployment":
+        if kind in ("Deployment", "DaemonSet"):
             present = await api.get(kind, name, wanted["metadata"].get("namespace", ""), wanted["apiVersion"])
             wanted = with_owners_fields(wanted, present)
         await api.apply(wanted)
@@ -42,20 +42,26 @@ async def _install_corefile(api: KubernetesClient, wanted: Object) -> None:
 
 
 def with_owners_fields(wanted: Object, present: Object | None) -> Object:
-    """Return a Deployment with the replicas, placement, volumes and resources of the `present` one."""
-    if wanted["kind"] != "Deployment" or present is None or "replicas" not in present.get("spec", {}):
-        return wanted
-    kept = copy.deepcopy(wanted)
-    kept["spec"]["replicas"] = present["spec"]["replicas"]
-    if own := present["spec"].get("template", {}).get("spec"):
-        pod = {key: value for key, value in kept["spec"]["template"]["spec"].items() if key not in PLACEMENT}
-        kept["spec"]["template"]["spec"] = pod | {key: own[key] for key in PLACEMENT if key in own}
+    """Return a workload with the `present` one's resources. A Deployment also keeps replicas, placement and volumes.
+
+    Empty resources stay empty: with a new request, a critical pod would preempt the applications on a full node.
+    """
+    kept, live = copy.deepcopy(wanted), (present or {}).get("spec", {})
+    own = live.get("template", {}).get("spec")
+    if "replicas" in live:
+        kept["spec"]["replicas"] = live["replicas"]
+    if not own:
+        return kept
+    template = kept["spec"]["template"]
+    for ours, theirs in itertools.product(template["spec"].get("containers", ()), own.get("containers", ())):
+        if "resources" in theirs and ours["name"] == theirs["name"]:
+            ours["resources"] = theirs["resources"]
+    if wanted["kind"] == "Deployment":
+        pod = {key: value for key, value in template["spec"].items() if key not in PLACEMENT}
+        template["spec"] = pod | {key: own[key] for key in PLACEMENT if key in own}
         owned = map(_without_default_mode, own.get("volumes", ()))
         if volumes := {each["name"]: each for each in (*pod.get("volumes", ()), *owned)}:
-            kept["spec"]["template"]["spec"]["volumes"] = [*volumes.values()]  # the mounts in `wanted` need its volumes
-        for ours, theirs in itertools.product(pod.get("containers", ()), own.get("containers", ())):
-            if "resources" in theirs and ours["name"] == theirs["name"]:
-                ours["resources"] = theirs["resources"]
+            template["spec"]["volumes"] = [*volumes.values()]  # the mounts in `wanted` need its volumes
     return kept
 
 

@@ -83,6 +83,8 @@ def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
             "--hostname-override=$(NODE_NAME)",
         ],
         "env": [{"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}],
+        # Without a request it gets almost no CPU on a busy node, which then sends traffic to pods that have ended.
+        "resources": {"requests": {"cpu": "100m"}},
         "securityContext": {"privileged": True},
         "volumeMounts": [
             {"name": _NAME, "mountPath": _DIRECTORY},
