@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import time
 from collections.abc import Iterator
 
@@ -24,6 +25,7 @@ def deploy(operator: Operator) -> None:
 @contextlib.contextmanager
 def no_downtime(operator: Operator, what: str) -> Iterator[None]:
     """Assert that no request fails, no watch event is missed and the PodDisruptionBudget holds during the block."""
+    os.sync()  # all hosts share the machine's disk, which may still be writing the files that the test has copied
     with Load(operator, name=f"load-{time.time():.0f}") as load:
         with Available(load, NAME) as available, operator.steps.step(f"{what} under load"):
             yield
