@@ -116,7 +116,7 @@ def install(source: Path, local: Path) -> None:
     files.make_directory(local.parent)
     temporary = local.with_name(f".{local.name}.tmp")
     try:
-        with source.open("rb") as reader, temporary.open("wb") as writer:
+        with source.open("rb") as reader, files.open_large(temporary) as writer:
             shutil.copyfileobj(reader, writer, 1 << 20)
             os.fchmod(writer.fileno(), 0o755)
             writer.flush()

@@ -126,6 +126,8 @@ async def _receive(service: FleetServiceAsyncStub, artifact: Artifact, file: Bin
     try:
         while isinstance(message := await within(CHUNK_TIMEOUT, call.read()), fleet_pb2.FetchArtifactResponse):
             file.write(message.chunk)
+            if files.is_sync_due(len(message.chunk), file.tell()):
+                await asyncio.to_thread(os.fsync, file.fileno())
     except TimeoutError as error:
         raise Unavailable(f"received no data of artifact {artifact.name} for {CHUNK_TIMEOUT:.0f} s") from error
     finally:

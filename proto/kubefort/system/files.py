@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import itertools
 import json
 import os
 import re
 import tempfile
 from pathlib import Path
+from typing import Any
 
 SELINUX = "security.selinux"
+SYNC_BYTES = 4 << 20
+"""Large files are synced in steps of this size. etcd's own syncs wait behind ours if the disk is the same, and a leader
+that waits for a second is replaced, which fails the requests in progress."""
 
 
 def selinux_label(path: Path) -> bytes | None:
@@ -91,6 +96,24 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
             temporary.unlink()
         raise
     sync_directory(path.parent)
+
+
+def is_sync_due(written: int, position: int) -> bool:
+    """Return whether a write of `written` bytes that ended at `position` has completed a step of SYNC_BYTES."""
+    return position % SYNC_BYTES < written
+
+
+class _SyncedInSteps(io.FileIO):
+    def write(self, data: Any, /) -> int:
+        written = super().write(data)
+        if is_sync_due(written, self.tell()):
+            os.fsync(self.fileno())
+        return written
+
+
+def open_large(file: Path | int, mode: str = "wb") -> io.BufferedWriter:
+    """Open a path or descriptor for writing. A write blocks for a sync every SYNC_BYTES; the caller syncs the rest."""
+    return io.BufferedWriter(_SyncedInSteps(file, mode))
 
 
 def copy_of(path: Path) -> Path:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from kubefort.errors import InvalidInput
+from kubefort.system import files
 
 CHUNK = 256 << 10
 
@@ -52,7 +53,7 @@ def verify(directory: Path, name: str, sha256: str, size: int, copy: Path | None
 
     The bytes that are hashed are also written durably to `copy`. The caller removes that file after an error.
     """
-    with open_regular(directory, name) as reader, open(copy or os.devnull, "wb") as writer:
+    with open_regular(directory, name) as reader, files.open_large(copy) if copy else open(os.devnull, "wb") as writer:
         digest, found = hashlib.sha256(), os.fstat(reader.fileno()).st_size
         if found != size:
             raise InvalidInput(f"{name}: {found} bytes, expected {size}")

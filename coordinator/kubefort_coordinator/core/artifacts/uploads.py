@@ -20,7 +20,7 @@ MAX_DEPTH = 4
 
 
 class Uploads:
-    """One directory for each upload. Nothing is synced: the user of a file verifies it, and makes its own copy."""
+    """One directory for each upload. Nothing is durable: the user of a file verifies it, and makes its own copy."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -38,7 +38,7 @@ class Uploads:
             files.make_directory(file.parent, 0o700)
             if not offset:
                 file.unlink(missing_ok=True)  # a stored bundle may have a link to it
-            with file.open("ab") as opened:
+            with files.open_large(file, "ab") as opened:
                 opened.write(data)
         except OSError as error:
             raise KubefortError(f"cannot store the upload of {name}: {describe(error)}") from error

@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 import pyrage
 from kubefort.errors import InvalidInput, KubefortError
+from kubefort.system import files
 
 _GZIP = 16 + zlib.MAX_WBITS
 TRIES = 10
@@ -37,7 +38,7 @@ def _identities(key: str) -> list[pyrage.x25519.Identity]:
 def encrypt_file(source: Path, target: Path, key: str) -> None:
     """Compress and encrypt `source` into `target` for the first key in `key`, and sync it. Blocks this thread."""
     recipient = _identities(key)[0].to_public()
-    with source.open("rb") as reader, target.open("wb") as writer:
+    with source.open("rb") as reader, files.open_large(target) as writer:
         os.fchmod(writer.fileno(), 0o600)
         pyrage.encrypt_io(io.BufferedReader(_CompressingReader(reader), _CHUNK), writer, [recipient])
         writer.flush()
@@ -47,7 +48,7 @@ def encrypt_file(source: Path, target: Path, key: str) -> None:
 def decrypt_file(source: Path, target: Path, key: str) -> None:
     """Reverse `encrypt_file`. Blocks. Raises KubefortError if the file is damaged or was encrypted for another key."""
     identities = _identities(key)
-    with source.open("rb") as reader, target.open("wb") as writer:
+    with source.open("rb") as reader, files.open_large(target) as writer:
         os.fchmod(writer.fileno(), 0o600)
         try:
             pyrage.decrypt_io(reader, _DecompressingWriter(writer), identities)

@@ -67,7 +67,7 @@ def write(target: Path, snapshot: Path | None, state: bytes = b"") -> None:
     files.make_directory(target.parent)
     descriptor, temporary = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.", suffix=".tmp")
     try:
-        with os.fdopen(descriptor, "wb") as file:
+        with files.open_large(descriptor) as file:
             with tarfile.open(fileobj=file, mode="w") as tar:
                 if state:
                     _add(tar, STATE, len(state), io.BytesIO(state))
@@ -110,7 +110,7 @@ def _member(file: Path, name: str, what: str) -> Iterator[IO[bytes]]:
 
 def copy_snapshot(file: Path, target: Path) -> None:
     """Copy the content of SNAPSHOT to `target`. Raises InvalidInput."""
-    with _member(file, SNAPSHOT, "etcd snapshot") as reader, target.open("wb") as writer:
+    with _member(file, SNAPSHOT, "etcd snapshot") as reader, files.open_large(target) as writer:
         shutil.copyfileobj(reader, writer)
 
 

@@ -33,6 +33,8 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
             async for chunk in chunks:
                 writer.write(chunk)
                 size += len(chunk)
+                if files.is_sync_due(len(chunk), size):
+                    await asyncio.to_thread(os.fsync, writer.fileno())
                 tail += chunk
                 digest.update(tail[:-_DIGEST])
                 tail = tail[-_DIGEST:]

@@ -164,7 +164,7 @@ async def add(coordinator: Coordinator, file: Path, name: str = "", *, encrypted
                     f"{file} cannot be decrypted: {error.__cause__ or error.message}", error.hint
                 ) from error
         else:
-            await asyncio.to_thread(shutil.copyfile, file, plain)
+            await asyncio.to_thread(_copy, file, plain)
         found = await _examine(coordinator, plain)
         name = name or _import_name(coordinator, file, found.data_sha256)
         found = msgspec.structs.replace(found, name=name, created=found.created or created, imported=True)
@@ -390,7 +390,7 @@ def _free_name(coordinator: Coordinator, prefix: str) -> str:
 
 
 def _copy(source: Path, target: Path) -> None:
-    with source.open("rb") as reader, target.open("wb") as writer:
+    with source.open("rb") as reader, files.open_large(target) as writer:
         os.fchmod(writer.fileno(), 0o600)
         shutil.copyfileobj(reader, writer)
         writer.flush()
