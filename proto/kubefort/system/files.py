@@ -80,7 +80,7 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
     temporary = Path(name)
     try:
-        with os.fdopen(descriptor, "wb") as file:
+        with open_large(descriptor) as file:
             os.fchmod(file.fileno(), mode)
             if owner is not None:
                 os.fchown(file.fileno(), *owner)
@@ -105,15 +105,16 @@ def is_sync_due(written: int, position: int) -> bool:
 
 class _SyncedInSteps(io.FileIO):
     def write(self, data: Any, /) -> int:
-        written = super().write(data)
-        if is_sync_due(written, self.tell()):
+        """Write up to the end of the step. BufferedWriter passes the rest again, and all of it after an error."""
+        steps, used = divmod(self.tell(), SYNC_BYTES)
+        if steps and not used:
             os.fsync(self.fileno())
-        return written
+        return super().write(memoryview(data)[: SYNC_BYTES - used])
 
 
 def open_large(file: Path | int, mode: str = "wb") -> io.BufferedWriter:
     """Open a path or descriptor for writing. A write blocks for a sync every SYNC_BYTES; the caller syncs the rest."""
-    return io.BufferedWriter(_SyncedInSteps(file, mode))
+    return io.BufferedWriter(_SyncedInSteps(file if isinstance(file, int) else str(file), mode))
 
 
 def copy_of(path: Path) -> Path:

@@ -65,7 +65,13 @@ def back_up(source: Path, target: Path) -> None:
     backup_file.write(target, source)
 
 
-@pytest.mark.parametrize("write", [add_to_bundle, upload, download, binary.install, save_snapshot, encrypt, back_up])
+def at_once(source: Path, target: Path) -> None:
+    files.write(target, source.read_bytes())
+
+
+@pytest.mark.parametrize(
+    "write", [add_to_bundle, upload, download, binary.install, save_snapshot, encrypt, back_up, at_once]
+)
 def test_little_data_waits_for_a_sync(write: Callable[[Path, Path], None], tmp_path: Path) -> None:
     source, target, synced = tmp_path / "source", tmp_path / "target", list[os.stat_result]()
     source.write_bytes(os.urandom(files.SYNC_BYTES * 5 // 2))
@@ -76,3 +82,13 @@ def test_little_data_waits_for_a_sync(write: Callable[[Path, Path], None], tmp_p
     assert sum(steps) >= source.stat().st_size
     assert max(steps) <= files.SYNC_BYTES + CHUNK
     assert len(sizes) <= 3
+
+
+def test_failed_sync_is_raised_and_repeats_no_data(tmp_path: Path) -> None:
+    with mock.patch("os.fsync", side_effect=[OSError("full"), None]), files.open_large(tmp_path / "file") as file:
+        file.write(bytes(files.SYNC_BYTES - 1))
+        file.flush()
+        file.write(b"abc")
+        with pytest.raises(OSError, match="full"):
+            file.flush()
+    assert (tmp_path / "file").read_bytes()[files.SYNC_BYTES - 1 :] == b"abc"
