@@ -47,6 +47,12 @@ PACKAGED = tuple(f"v{pin.filename.split('-')[2]}" for pin in _PINS if pin.filena
 """The versions that need no official download, oldest first."""
 
 
+def pinned(prefix: str) -> conda.Package:
+    """Return the one package in conda-packages.txt whose file name starts with `prefix`."""
+    (found,) = (pin for pin in _PINS if pin.filename.startswith(prefix))
+    return found
+
+
 def minor(version: str) -> int:
     """Return 34 for v1.34.3."""
     return int(version.split(".")[1])

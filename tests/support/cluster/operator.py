@@ -221,7 +221,7 @@ class Operator:
         """Return the parsed output of `kubectl get ... -o json`."""
         return json.loads(self.kubectl("get", *arguments, "-o", "json"))
 
-    def retry(self, what: str, condition: Any, timeout: float) -> None:
+    def retry(self, what: str, condition: Any, timeout: float, interval: float = 0.5) -> None:
         """Wait until `condition()` is true. A LabError counts as false; the last one is shown on timeout."""
         last = ""
 
@@ -234,6 +234,6 @@ class Operator:
                 return False
 
         try:
-            until(what, met, timeout, interval=0.5)
+            until(what, met, timeout, interval)
         except LabError as error:
             raise LabError(f"{error}\n{last}" if last else str(error)) from None

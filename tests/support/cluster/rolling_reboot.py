@@ -39,9 +39,10 @@ def boot_id(host: Host) -> str:
     return host.read("/proc/sys/kernel/random/boot_id").strip()
 
 
-def reboot_all(operator: Operator, timeout: float, interval: float = 5) -> None:
+def reboot_all(operator: Operator, timeout: float, *flags: str, interval: float = 5) -> None:
     """Start the operation and follow it. kfctl ends with its host, so ask the coordinator, whenever that is up."""
     states: list[Any] = []
+    begin = time.time()
     shown: set[tuple[str, str]] = set()
 
     def ended() -> bool:
@@ -51,16 +52,17 @@ def reboot_all(operator: Operator, timeout: float, interval: float = 5) -> None:
             listed = json.loads(operator.first.run("kfctl", "operation", "list", "--output=json", timeout=20))
         except LabError:
             return False
-        states[:] = [state for state in listed if state["kind"] == KIND]
+        states[:] = [state for state in listed if state["kind"] == KIND and state["created"] >= begin]
         for phase in (phase for state in states for phase in state["phases"]):
             if (now := (phase["title"], phase.get("status", "pending"))) not in shown and now[1] != "pending":
                 shown.add(now)
                 say(": ".join(now))
         return bool(states) and all(state["status"] not in ("queued", "running") for state in states)
 
-    with BackgroundCommand(operator.first, "kfctl", "node", "reboot", "--all", "--yes") as command:
+    with BackgroundCommand(operator.first, "kfctl", "node", "reboot", "--all", "--yes", *flags) as command:
         until("the rolling reboot ends", ended, timeout, interval=interval)
-    assert {state["status"] for state in states} == {"succeeded"}, [state.get("error") for state in states]
+    if {state["status"] for state in states} != {"succeeded"}:
+        raise LabError(f"the rolling reboot did not succeed: {[state.get('error') for state in states]}")
 
 
 def without_downtime(operator: Operator, address: str) -> None:
@@ -74,7 +76,7 @@ def without_downtime(operator: Operator, address: str) -> None:
     with load:
         try:
             with visitors, Available(load, services.NAME) as available, operator.steps.step("reboot all hosts"):
-                reboot_all(operator, timeout, interval)
+                reboot_all(operator, timeout, interval=interval)
                 time.sleep(5)  # addresses may return to the last host
             load.settle()
         finally:

@@ -1,0 +1,122 @@
+"""Use the stack's site over HTTPS from outside the cluster, and remember what it has acknowledged.
+
+Each request opens a new connection, verifies the certificate, and is not retried. Times are seconds since the epoch.
+"""
+
+from __future__ import annotations
+
+import itertools
+import ssl
+import threading
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+import httpx
+
+from tests.lab import LabError
+from tests.support.cluster.stack import SITE
+
+TIMEOUT_S = 5.0
+PAGES_PER_S, ROWS_PER_S = 10, 4
+
+
+@dataclass(frozen=True)
+class Commit:
+    """An acknowledged row. `server` is the primary's pod IP, and `started` the time at which its PostgreSQL started."""
+
+    row: str
+    at: float
+    server: str
+    started: str
+
+
+def failovers(commits: Sequence[Commit]) -> list[Commit]:
+    """Return the last commit of each primary that was replaced or demoted. A demotion restarts PostgreSQL."""
+    pairs = itertools.pairwise(commits)
+    return [old for old, new in pairs if (old.server, old.started) != (new.server, new.started)]
+
+
+def longest_gap(times: Sequence[float]) -> float:
+    """Return the longest time between two neighbours, in seconds."""
+    return round(max((new - old for old, new in itertools.pairwise(sorted(times))), default=0.0), 1)
+
+
+class Customers:
+    """A context manager that fetches a page, which needs no database, and writes rows, one at a time.
+
+    Attributes:
+        pages: When each page arrived.
+        failed_pages, failed_writes: One line with the time and the error for each failed request.
+    """
+
+    def __init__(self, address: str, certificate: str) -> None:
+        self.commits: list[Commit] = []
+        self.pages: list[float] = []
+        self.failed_pages: list[str] = []
+        self.failed_writes: list[str] = []
+        self._stop = threading.Event()
+        self._threads = [threading.Thread(target=work, daemon=True) for work in (self._browse, self._write)]
+        self._client = httpx.Client(
+            base_url=f"https://{address}",
+            headers={"Host": SITE, "Connection": "close"},
+            verify=ssl.create_default_context(cadata=certificate),
+            timeout=TIMEOUT_S,
+            trust_env=False,
+        )
+
+    def __enter__(self) -> Customers:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+        for thread in self._threads:
+            thread.join()
+        self._client.close()
+
+    def request(self, method: str, path: str) -> Any:
+        """Return the JSON of the answer. Raises LabError."""
+        try:
+            answer = self._client.request(method, path, extensions={"sni_hostname": SITE})
+        except httpx.HTTPError as error:
+            raise LabError(f"{type(error).__name__}: {error}") from None
+        if not answer.is_success:
+            raise LabError(f"{answer.status_code}: {answer.text[:100]}")
+        return answer.json()
+
+    def lost(self) -> set[str]:
+        """Return the acknowledged rows that the database lacks. Raises LabError."""
+        acknowledged = {each.row for each in [*self.commits]}  # before the query, which cannot see later rows
+        return acknowledged - set(self.request("GET", "/rows"))
+
+    def _browse(self) -> None:
+        def fetch() -> None:
+            self.request("GET", "/")
+            self.pages.append(time.time())
+
+        with ThreadPoolExecutor(int(2 * TIMEOUT_S * PAGES_PER_S)) as threads:
+            while not self._stop.wait(1 / PAGES_PER_S):
+                threads.submit(_attempt, fetch, self.failed_pages)
+
+    def _write(self) -> None:
+        def write() -> None:
+            row = str(uuid.uuid4())
+            server, started = self.request("PUT", f"/rows/{row}")
+            self.commits.append(Commit(row, time.time(), server, started))
+
+        while not self._stop.wait(1 / ROWS_PER_S):
+            _attempt(write, self.failed_writes)
+
+
+def _attempt(action: Callable[[], None], failures: list[str]) -> None:
+    begin = time.time()
+    try:
+        action()
+    except Exception as error:  # noqa: BLE001 (a thread would hide it)
+        clock = time.strftime("%H:%M:%S", time.localtime(begin))
+        failures.append(f"{clock}.{int(begin % 1 * 10)} after {time.time() - begin:.1f} s: {error}")
