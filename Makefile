@@ -142,7 +142,7 @@ lint-schemas: $(READY)
 # Tests start Python hundreds of times and call fsync often, so cache bytecode, and keep their files in memory if they fit.
 IN_MEMORY = $(shell findmnt -nbo AVAIL,OPTIONS /dev/shm 2>/dev/null | awk '$$1 > 4e9 && !/noexec/ { print "TMPDIR=/dev/shm"; exit }')
 PYTEST = ulimit -S -d 4194304 && env --unset=PYTHONDONTWRITEBYTECODE $(IN_MEMORY) $(BIN)/pytest -q -o tmp_path_retention_policy=failed
-# The slow suites skip what has passed on this code, unless AGAIN=1. MINUTES limits the time of one file.
+# The extended suite skips what has passed on this code, unless AGAIN=1. MINUTES limits the time of one file.
 RECORD := $(PYTHON) -m tests.tools.record run $(if $(AGAIN),--again) $(if $(MINUTES),--minutes=$(MINUTES))
 PARALLEL := -n 2 --dist worksteal
 
@@ -183,21 +183,22 @@ parity: $(READY) ## Compare the generated files with kubeadm's, for the oldest a
 	env --unset=PYTHONDONTWRITEBYTECODE $(BIN)/pytest -q --timeout 2400 tests/parity -m "not slow"
 
 .PHONY: e2e
-e2e: $(READY) ## Run the end-to-end tests that CI runs, on real Kubernetes clusters (root)
+e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, and the core of the gate (root)
 	$(NEEDS_ROOT)
 	@$(MAKE) --no-print-directory -j2 TOGETHER=1 parity deb lab-prepare
 	@$(MAKE) --no-print-directory timing
-	$(BIN)/pytest --timeout 1500 tests/e2e -m "not slow and not vm" -x
+	$(BIN)/pytest -q --timeout 600 tests/e2e/test_lab.py tests/e2e/packaging/test_interpreter.py
+	@$(PYTHON) -m tests.gate --core --again
 
-.PHONY: e2e-vm
-e2e-vm: deb ## Run the end-to-end tests on virtual machines (root, not in CI); variable: FILES
+.PHONY: gate
+gate: deb ## Run the journeys that a release must pass (root); variables: ONLY (journeys, or JOURNEY/SCENARIO), AGAIN
 	$(NEEDS_ROOT)
-	@$(RECORD) e2e-vm $(FILES)
+	@$(PYTHON) -m tests.gate $(if $(AGAIN),--again) $(ONLY)
 
-.PHONY: e2e-all
-e2e-all: deb apt-test ## Run all parity, container and slow integration tests (root, hours); variable: FILES
+.PHONY: extended
+extended: deb apt-test ## Run the extended suite, one file at a time (root, many hours); variables: FILES, AGAIN
 	$(NEEDS_ROOT)
-	@$(RECORD) e2e-all $(FILES)
+	@$(RECORD) extended $(FILES)
 
 .PHONY: soak
 soak: deb ## Cut power at random under a database and rollouts; the last line is JSON (root); variables: CUTS (30), MODE, SEED
@@ -205,8 +206,8 @@ soak: deb ## Cut power at random under a database and rollouts; the last line is
 	@code=0; $(RECORD) --again soak || code=$$?; sed -n '/^Result of /,$$p' build/results/tools/soak.log; exit $$code
 
 .PHONY: results
-results: $(READY) ## Show the record of the slow suites; fail unless everything has passed on this code or has a reason
-	@$(PYTHON) -m tests.tools.record status --candidate="$(CANDIDATE)"
+results: $(READY) ## Show the last result of each file of the extended suite
+	@$(PYTHON) -m tests.tools.record status
 
 .PHONY: bench
 bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## Run all benchmarks in sequence (root)

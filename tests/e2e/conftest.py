@@ -14,12 +14,6 @@ LOGS = REPOSITORY / "build" / "logs"
 _failed = pytest.StashKey[bool]()
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run smoke tests first. The sort is stable, so the tests of a module stay together and in order."""
-    items.sort(key=lambda item: item.get_closest_marker("smoke") is None)
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield

@@ -1,4 +1,4 @@
-"""Generate the tested part of the support matrix and of the README, from tests/results.json and nothing else."""
+"""Generate the tested part of the support matrix and of the README, from the recorded results and nothing else."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import collections
 import re
 import sys
 
+from tests.gate import runner
+from tests.gate.journeys import JOURNEYS
 from tests.support.paths import REPOSITORY
-from tests.tools.record import Result, load
+from tests.tools.record import RECORD, Result, load
 
-START, END = "<!-- `make generate` writes this part from tests/results.json. -->\n", "<!-- End of that part. -->\n"
+START, END = "<!-- `make generate` writes this part from the recorded results. -->\n", "<!-- End of that part. -->\n"
 TITLES = {
     "kubelet": "Kubernetes clusters",
     "kubeadm": "Output compared with kubeadm",
@@ -23,37 +25,48 @@ def natural(text: str) -> list[str]:
     return [part.zfill(9) if part.isdigit() else part for part in re.split(r"(\d+)", text)]
 
 
-def render(record: dict[str, Result], *, short: bool) -> str:
-    """Return Markdown. The short form has only minor versions, and counts what did not pass without listing it."""
-    if not record:
-        return "No run of the slow suites has been recorded yet.\n"
-    counts = collections.Counter(each.result for each in record.values())
+def _period(record: dict[str, Result]) -> str:
     dates = sorted(each.date for each in record.values())
-    period = " to ".join(dict.fromkeys((dates[0], dates[-1])))
-    text = f"Recorded results ({period}): {', '.join(f'{count} {name}' for name, count in counts.most_common())}.\n"
+    return " to ".join(dict.fromkeys((dates[0], dates[-1])))
+
+
+def _seen(record: dict[str, Result], subject: str, *, short: bool) -> set[str]:
+    seen = {value for each in record.values() if each.result == "passed" for value in each.ran.get(subject, ())}
+    return {version.rpartition(".")[0] for version in seen} if short and subject != "host" else seen
+
+
+def render(gate: dict[str, Result], extended: dict[str, Result], *, short: bool) -> str:
+    """Return Markdown. The short form has only minor versions, and does not list what failed."""
+    passed = sum(each.result == "passed" for each in gate.values())
+    if passed == len(JOURNEYS):
+        text = f"The gate passed on one build ({_period(gate)})."
+    else:
+        text = f"**The gate is not complete:** {passed} of its {len(JOURNEYS)} journeys have passed on the last build."
+    if extended:
+        counts = collections.Counter(each.result for each in extended.values()).most_common()
+        results = ", ".join(f"{count} {name}" for name, count in counts)
+        text += f" The extended suite ran on several builds ({_period(extended)}): {results}."
     rows = []
     for subject, title in TITLES.items():
-        seen = {value for each in record.values() if each.result == "passed" for value in each.ran.get(subject, ())}
-        if short and subject != "host":
-            seen = {version.rpartition(".")[0] for version in seen}
-        if seen and not (short and subject == "kubeadm"):
-            rows.append(f"| {title} | {('; ' if subject == 'host' else ', ').join(sorted(seen, key=natural))} |\n")
+        first = _seen(gate, subject, short=short)
+        columns = (first, _seen(extended, subject, short=short) - first)
+        if any(columns) and not (short and subject == "kubeadm"):
+            cells = (("; " if subject == "host" else ", ").join(sorted(seen, key=natural)) for seen in columns)
+            rows.append(f"| {title} | {' | '.join(cells)} |\n")
+    text += "\n"
     if rows:
-        text += "\n| | Seen in tests that passed |\n|---|---|\n" + "".join(rows)
-    others = [
-        f"| `{path}` | {each.result} | {' '.join(each.reason.replace('|', '/').split())} |\n"
-        for path, each in record.items()
-        if each.result != "passed"
-    ]
-    if others and not short:
-        text += "\n| Test | Result | Reason |\n|---|---|---|\n" + "".join(others)
+        text += "\n| | In the gate | Only in the extended suite |\n|---|---|---|\n" + "".join(rows)
+    failed = [f"| `{path}` | {each.reason} |\n" for path, each in extended.items() if each.result != "passed"]
+    if failed and not short:
+        text += "\n| Failed test | Reason |\n|---|---|\n" + "".join(failed)
     return text
 
 
 def main() -> None:
     for name, short in (("docs/reference/support-matrix.md", False), ("README.md", True)):
         old = (REPOSITORY / name).read_text()
-        new = f"{old[: old.index(START)]}{START}\n{render(load(REPOSITORY), short=short)}\n{old[old.index(END) :]}"
+        part = render(load(REPOSITORY / runner.RECORD), load(REPOSITORY / RECORD), short=short)
+        new = f"{old[: old.index(START)]}{START}\n{part}\n{old[old.index(END) :]}"
         if new != old:
             if sys.argv[1:] == ["--check"]:
                 sys.exit(f"{name} is out of date: run make generate")

@@ -56,7 +56,6 @@ class Accident:
     works: Callable[[Operator], bool]
     names: tuple[str, ...]
     undo: Action
-    in_ci: bool = False
     must_repair: bool = False
     setting: Callable[[Operator], AbstractContextManager[object]] = nullcontext
     fix: Callable[[Operator, Any], None] | None = None
@@ -372,7 +371,6 @@ ACCIDENTS = (
         reaches_pod,
         ("w1",),
         restore_bridge_address,
-        in_ci=True,
         must_repair=True,
     ),
     Accident(
@@ -381,7 +379,6 @@ ACCIDENTS = (
         resolves,
         ("kube-dns",),
         lambda o: restore(o, "service", "kube-dns"),
-        in_ci=True,
         must_repair=True,
     ),
     Accident(
@@ -399,7 +396,6 @@ ACCIDENTS = (
         lambda o: bool(o.kubectl("run", "admitted", IMAGE, "--dry-run=server", timeout=5)),
         (WEBHOOK,),
         lambda o: delete(o, "validatingwebhookconfiguration", WEBHOOK),
-        in_ci=True,
         fix=run_fix("kubectl delete"),
     ),
     # metrics-server is gone and its APIService is not: discovery fails, and namespaces stay Terminating.
@@ -569,9 +565,7 @@ def observe(operator: Operator, row: Accident) -> Any:
         print(f"\n{row.name}: {outcome} after {time.monotonic() - start:.0f} s\n{json.dumps(errors, indent=1)}")
 
 
-@pytest.mark.parametrize(
-    "row", [pytest.param(row, id=row.name, marks=() if row.in_ci else pytest.mark.slow) for row in ACCIDENTS]
-)
+@pytest.mark.parametrize("row", ACCIDENTS, ids=lambda row: row.name)
 def test_accident_is_repaired_or_named(operator: Operator, row: Accident) -> None:
     checks.pod_network_works(operator, LIMIT)
     with row.setting(operator):

@@ -1,4 +1,4 @@
-"""Move the virtual IP, then inject a series of random faults into control-plane hosts. The tests run in order.
+"""Inject a series of random faults into control-plane hosts, and watch who holds the virtual IP.
 
 The next fault comes as soon as two API servers answer again, so the cluster sometimes loses its quorum.
 
@@ -9,7 +9,6 @@ Environment:
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import statistics
@@ -22,9 +21,7 @@ from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import say, until
 from tests.support.cluster import checks
-from tests.support.cluster.background_command import BackgroundCommand
-from tests.support.cluster.load import Load
-from tests.support.cluster.operator import ADMIN, Operator
+from tests.support.cluster.operator import Operator
 from tests.support.cluster.probe import Probe
 from tests.support.cluster.vip_monitor import HolderMonitor
 from tests.support.netns.address_monitor import MAX_DUAL_HOLDER_S
@@ -71,70 +68,6 @@ def operator(lab: Lab) -> Operator:
     checks.nodes_ready(operator)
     checks.api_servers_ready(operator)
     return operator
-
-
-def holder(operator: Operator) -> str:
-    return str(json.loads(operator.first.run("kfctl", "vip", "status", "--output=json"))["holder"])
-
-
-def test_planned_move_breaks_no_request_watch_or_exec_session(operator: Operator) -> None:
-    worker, previous = operator.workers[0], holder(operator)
-    worker.write("/root/admin.conf", operator.first.read(ADMIN), 0o600)
-    client = ("kubectl", "--kubeconfig=/root/admin.conf", f"--server=https://{operator.vip}:6443")
-    pod = checks.echo_pods(operator)[worker.name][0]
-    talk = ("exec", pod, "--", "/bin/sh", "-c", "while :; do echo tick; sleep 1; done")
-    with BackgroundCommand(worker, *client, *talk) as session, Load(operator, watches=20) as load:
-        session.wait_for("tick")
-        time.sleep(2)
-        operator.first.run("kfctl", "vip", "move", timeout=180)
-        assert holder(operator) != previous
-        ticks = session.output.count("tick")
-        until("the exec session continues", lambda: session.output.count("tick") > ticks + 3, 15)
-        load.settle()
-        print(load.summary(), load.reasons(), sep="\n")
-        assert (load.failed, load.missed(), load.reconnects) == ([], 0, 0)
-
-
-@pytest.mark.parametrize("process", ["kube-apiserver", "etcd"])
-def test_watches_continue_when_a_process_of_the_holder_is_frozen(operator: Operator, process: str) -> None:
-    checks.api_servers_ready(operator)
-    previous = checks.one_holder(operator)
-    host = next(each for each in operator.control_planes if each.name == previous)
-    with Load(operator, writes=4, reads=2, watches=3, name=f"frozen-{process}") as load:
-        until("the watches see writes", lambda: all(load.seen), 30)
-        with HolderMonitor(operator) as monitor:
-            signal("STOP", process)(host)
-            try:
-                until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
-                old = len(load.created)
-                # They are reset after failover.resetAfterSeconds, or would see nothing until the process continues.
-                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 20)
-                assert load.reconnects >= load.watches
-            finally:
-                signal("CONT", process)(host)
-        load.settle()
-        assert load.missed() == 0
-    checks.api_servers_ready(operator)
-
-
-def test_clients_on_the_former_holder_leave_its_api_server_when_that_has_stopped(operator: Operator) -> None:
-    checks.api_servers_ready(operator)
-    previous = checks.one_holder(operator)
-    host = next(each for each in operator.control_planes if each.name == previous)
-
-    def is_local() -> bool:
-        return f" {operator.vip}/" in host.run("ip", "-brief", "address")
-
-    operator.first.run("kfctl", "vip", "move", timeout=180)
-    assert is_local()
-    signal("STOP", "kubelet")(host)  # or it would start the API server again at once
-    try:
-        signal("TERM", "kube-apiserver")(host)
-        until("the drain ends before its 30 seconds are over", lambda: not is_local(), 20)
-        assert host.run("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443", "get", "nodes")
-    finally:
-        signal("CONT", "kubelet")(host)
-    checks.api_servers_ready(operator)
 
 
 def test_at_most_one_holder_and_healthy_hosts_are_preferred(operator: Operator) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import CommandError, Host, HostOff, Lab, artifacts, until
+from tests.lab import CommandError, Host, Lab, artifacts, until
 from tests.support.cluster import first_hour, kernel, leftovers
 from tests.support.cluster.operator import Operator
 
@@ -52,12 +52,6 @@ def before_join(vm: Host) -> leftovers.Snapshot:
 def check(operator: Operator, vm: Host, after: str) -> None:
     with operator.steps.step(f"check the node after {after}"):
         kernel.check_node(operator, vm, CONTAINERD)
-
-
-def power_on(operator: Operator, vm: Host, after: str) -> None:
-    with operator.steps.step(f"power-on to an answer through the Service, after {after}"):
-        vm.start()
-        kernel.wait_for_service(operator, vm)
 
 
 def test_commands_and_network_faults_work_as_on_a_container(operator: Operator, vm: Host) -> None:
@@ -118,23 +112,6 @@ def test_the_service_answers_after_network_manager_and_firewalld_restart(operato
     with operator.steps.step("flush the rules, restart NetworkManager and firewalld, until the Service answers"):
         vm.run("sh", "-ec", "nft flush ruleset; systemctl restart NetworkManager firewalld")
         kernel.wait_for_service(operator, vm)
-
-
-def test_a_reboot_ends_pods_gracefully_and_the_node_returns(operator: Operator, vm: Host) -> None:
-    first_hour.reboot(operator, vm)
-    check(operator, vm, "the reboot")
-
-
-def test_the_node_returns_after_a_power_cut_that_loses_unsynced_writes(operator: Operator, vm: Host) -> None:
-    vm.run("sh", "-ec", "echo kept >/var/lib/kept; sync /var/lib/kept /var/lib; echo lost >/var/lib/lost")
-    operator.lab.cut_power(vm)
-    with pytest.raises(HostOff):
-        vm.run("true")
-    power_on(operator, vm, "a power cut")
-    assert vm.read("/var/lib/kept") == "kept\n"
-    vm.run("test", "!", "-s", "/var/lib/lost")
-    vm.run("rm", "-f", "/var/lib/kept", "/var/lib/lost")
-    check(operator, vm, "the power cut")
 
 
 def test_reset_restores_swap_and_leaves_nothing(operator: Operator, vm: Host, before_join: leftovers.Snapshot) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from dataclasses import dataclass
 
@@ -34,15 +35,17 @@ class Case:
 
 def assert_corrected(operator: Operator, host: Host, case: Case) -> None:
     """Cause the drift, wait for the correction and its event, and record the time taken."""
-    seen = len(_events(operator))
-    start = time.monotonic()
+    start, since = time.monotonic(), time.time()
     host.run("sh", "-c", case.cause, timeout=90)
     operator.retry(
         f"{case.name}: corrected", lambda: host.run_coded("sh", "-c", case.check, check=False)[0] == 0, TIMEOUT_S
     )
     operator.steps.figure(case.name, f"{time.monotonic() - start:.1f} s (goal {case.goal:.0f} s)")
-    operator.retry(f"{case.name}: reported", lambda: case.event_text in "\n".join(_events(operator)[seen:]), 60)
+    operator.retry(f"{case.name}: reported", lambda: case.event_text in _events(operator, host, since), 60)
 
 
-def _events(operator: Operator) -> list[str]:
-    return operator.first.run("kfctl", "events").splitlines()
+def _events(operator: Operator, host: Host, since: float) -> str:
+    """Return the messages and diffs of a host's events after `since`."""
+    events = map(json.loads, operator.first.run("kfctl", "events", f"--host={host.name}", "-o", "json").splitlines())
+    recent = (each for each in events if each["time"] >= since)
+    return "\n".join(line for each in recent for line in (each["message"], *each.get("diff", ())))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.paths import REPOSITORY
 
-HELPER_DIRECTORIES = {"support", "lab", "tools", "bench", "fuzz", "explore"}
+HELPER_DIRECTORIES = {"support", "lab", "tools", "bench", "fuzz", "explore", "gate"}
 PRODUCT_PACKAGES = {"kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl"}
 MODULES = sorted(path.relative_to(REPOSITORY) for path in (REPOSITORY / "tests").rglob("*.py"))
 
@@ -57,7 +57,7 @@ def test_lab_imports_neither_the_product_nor_other_test_code(imports: Imports) -
 
 def test_no_test_file_is_numbered() -> None:
     violations = [str(path) for path in MODULES if re.match(r"test_\d", path.name)]
-    assert not violations, "Name the file after its subject. Use the smoke marker to run it first."
+    assert not violations, "Name the file after its subject."
 
 
 def test_helper_modules_are_in_helper_directories() -> None:

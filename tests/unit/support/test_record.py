@@ -1,14 +1,17 @@
-"""The record of the slow suites, with real git and pytest processes in a small repository."""
+"""The records of the extended suite and of the gate, with real git and pytest processes in a small repository."""
 
 from __future__ import annotations
 
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from tests.gate import runner
+from tests.gate.runner import Gate, Route
 from tests.lab import Lab, notes
 from tests.lab.shell import run
 from tests.support.paths import REPOSITORY
@@ -44,11 +47,11 @@ def entry(top: Path, path: str) -> record.Entry:
 
 
 def pretend(top: Path, path: str) -> None:
-    record.save(top, entry(top, path), record.Result("passed", "c", record.digest(top, entry(top, path)), "d"))
+    record.save(top, entry(top, path), record.Result("passed", "c", record.digest(top, path), "d"))
 
 
 def states(top: Path) -> list[str]:
-    return [record.state(record.load(top).get(path), record.digest(top, entry(top, path))) for path in (A, B)]
+    return [record.state(record.load(top / record.RECORD).get(path), record.digest(top, path)) for path in (A, B)]
 
 
 def test_a_run_goes_on_after_a_failure_and_the_next_repeats_only_what_failed(top: Path) -> None:
@@ -56,12 +59,12 @@ def test_a_run_goes_on_after_a_failure_and_the_next_repeats_only_what_failed(top
     commit(top, {A: "def test_it(): assert False\n", B: observes})
     assert record.run(top, [entry(top, A), entry(top, B)]) == 1
     assert states(top) == ["failed", "passed"]
-    first = record.load(top)[B]
+    first = record.load(top / record.RECORD)[B]
     assert first.ran == {"etcd": ["3.5.16"]}
     commit(top, {A: PASSES})
     assert record.run(top, [entry(top, A), entry(top, B)]) == 0
     assert states(top) == ["passed", "passed"]
-    assert record.load(top)[B].commit == first.commit != record.load(top)[A].commit
+    assert record.load(top / record.RECORD)[B].commit == first.commit != record.load(top / record.RECORD)[A].commit
 
 
 @pytest.mark.parametrize(
@@ -95,16 +98,14 @@ def test_an_integration_entry_runs_only_the_slow_tests(top: Path) -> None:
     assert record.run(top, [entry(top, "tests/integration/vip")]) == 0
 
 
-@pytest.mark.parametrize("how", ["uncommitted", "edited meanwhile", "setting"])
+@pytest.mark.parametrize("how", ["edited meanwhile", "setting"])
 def test_a_run_of_something_else_is_not_recorded(top: Path, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if how == "uncommitted":
-        (top / "tests/conftest.py").touch()
-    elif how == "setting":
+    if how == "setting":
         monkeypatch.setenv("CUTS", "1")
     else:
-        commit(top, {A: "def test_it(): open('requirements.txt', 'w').close()\n"})
+        commit(top, {A: "def test_it(): open(__file__, 'w').close()\n"})
     assert record.run(top, [entry(top, A)]) == 0
-    assert record.load(top) == {}
+    assert record.load(top / record.RECORD) == {}
 
 
 def test_the_lab_of_a_killed_run_is_removed(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,42 +122,74 @@ def test_a_run_that_hangs_fails(top: Path) -> None:
     assert states(top) == ["failed", "never run"]
 
 
-@pytest.mark.parametrize(
-    ("candidate", "changed", "code"), [("HEAD~2", "a.md", 0), ("HEAD~1", "a.md", 1), ("HEAD~2", A, 1)]
-)
-def test_an_unchanged_entry_counts_if_it_passed_since_the_candidate(
-    top: Path, candidate: str, changed: str, code: int, capsys: pytest.CaptureFixture[str]
+def gate(top: Path, **journeys: str) -> Gate:
+    """Return a gate whose journeys are Python statements. Each adds its name to the file `ran`."""
+    note = "print({!r}, file=open('ran', 'a'), flush=True); {}"
+    return Gate(top, {name: Route(("-c", note.format(name, code)), code) for name, code in journeys.items()})
+
+
+def travelled(top: Path) -> list[str]:
+    return (top / "ran").read_text().split()
+
+
+def test_the_gate_goes_on_with_what_has_not_passed_and_reports_the_repeat(
+    top: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    commit(top, {"tests/fuzz/a.py": "", "tests/tools/soak.py": ""})
-    for each in record.entries(top):
-        passed = record.Result("passed", record.git(top, "rev-parse", "HEAD")[:12], record.digest(top, each), "d")
-        record.save(top, each, passed)
-    commit(top, {changed: "# changed\n"})
-    commit(top, {"agent/a.py": ""})
-    assert record.status(top) == 1
-    assert record.status(top, candidate) == code
-    assert capsys.readouterr().out.count("Fix since the candidate") == 1
-    (top / "agent/a.py").write_text("# uncommitted\n")
-    assert record.status(top, candidate) == 1
+    flaky = f"import os; print('{record.PROGRESS}drift FAILED'); assert os.path.exists('fixed')"
+    assert gate(top, a=flaky, b="pass").run(["a", "b"]) == 1
+    shutil.rmtree(top / runner.RESULTS)  # as in another clone
+    (top / "fixed").touch()
+    assert gate(top, a=flaky, b="pass").run(["a", "b"]) == 0
+    assert travelled(top) == ["a", "b", "a"]
+    repeats = {name: each.repeats for name, each in record.load(top / runner.RECORD).items()}
+    assert repeats == {"a": ("failed in drift",), "b": ()}
+    assert re.findall(r"Repeated: (\w+)", capsys.readouterr().out) == ["a"]
 
 
-def test_a_candidate_that_is_not_an_ancestor_is_refused(top: Path) -> None:
-    commit(top, {"agent/a.py": ""})
-    record.git(top, "tag", "later")
-    record.git(top, "reset", "--hard", "HEAD~")
+def test_an_interrupted_journey_counts_as_repeated(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(record, "execute", lambda *_: sys.exit())
+        with pytest.raises(SystemExit):
+            gate(top, a="pass").run(["a"])
+    assert gate(top, a="pass").run(["a"]) == 0
+    assert record.load(top / runner.RECORD)["a"].repeats == (runner.INTERRUPTED,)
+
+
+def test_any_change_of_the_product_voids_every_journey(top: Path) -> None:
+    assert gate(top, a="pass", b="pass").run(["a", "b"]) == 0
+    commit(top, {"docs/a.md": ""})
+    changed = gate(top, a="pass", b="1")
+    assert (changed.state("a"), changed.state("b")) == ("passed", "passed on older code")
+    (top / "agent").mkdir()
+    (top / "agent/uncommitted.py").touch()
+    changed = gate(top, a="pass", b="pass")
+    assert (changed.state("a"), changed.state("b")) == ("never run", "never run")
+
+
+def test_a_journey_during_which_the_product_changes_does_not_pass(top: Path) -> None:
     with pytest.raises(SystemExit):
-        record.status(top, "later")
+        gate(top, a="open('proto', 'w')").run(["a"])
+    (top / "proto").unlink()
+    assert gate(top, a="open('proto', 'w')").state("a") == "failed"
 
 
-def test_the_status_fails_until_every_entry_has_passed_or_has_a_reason(top: Path) -> None:
-    commit(top, {"tests/fuzz/a.py": "", "tests/tools/soak.py": ""})
-    for path in (A, "tests/fuzz", "tests/tools/soak.py"):
-        pretend(top, path)
-    assert record.status(top) == 1
-    record.save(top, entry(top, B), record.Result("cannot run", "c", "", "d", reason="needs the internet"))
-    assert record.status(top) == 0
-    commit(top, {A: ""})
-    assert record.status(top) == 1
+def test_results_of_several_machines_pass_the_gate_together(
+    top: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    other = shutil.copytree(top, tmp_path_factory.mktemp("other") / "clone")
+    assert gate(top, a="pass", b="pass").run(["a"]) == gate(other, a="pass", b="pass").run(["b"]) == 0
+    assert gate(top, a="pass", b="pass").state("b") == "never run"
+    shutil.copy(other / runner.RESULTS / "b.json", top / runner.RESULTS)
+    assert gate(top, a="pass", b="pass").run(["a", "b"]) == 0
+    assert (travelled(top), record.load(top / runner.RECORD).keys()) == (["a"], {"a", "b"})
+
+
+def test_a_later_failure_outranks_a_committed_pass(top: Path) -> None:
+    once = "import os; os.mkdir('once')"
+    assert gate(top, a=once).run(["a"]) == 0
+    assert gate(top, a=once).run(["a"], again=True, keep=False) == 1
+    assert record.load(top / runner.RECORD)["a"].result == "passed"
+    assert gate(top, a=once).state("a") == "failed"
 
 
 def test_the_probe_asks_running_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,8 +208,8 @@ def test_the_matrix_claims_only_what_ran_in_a_test_that_passed() -> None:
         A: record.Result("passed", "c", "", "d", ran={"kubelet": ["1.34.10", "1.34.3"]}),
         B: record.Result("failed", "c", "", "d", reason="exit code 1", ran={"kubelet": ["1.35.0"], "etcd": ["3.6.0"]}),
     }
-    full, short = (matrix.render(results, short=short) for short in (False, True))
+    full, short = (matrix.render({}, results, short=short) for short in (False, True))
     assert re.findall(r"\d+\.[\d.]+", full) == ["1.34.3", "1.34.10"]
     assert re.findall(r"\d+\.[\d.]+", short) == ["1.34"]
     assert re.findall(r"tests/[\w/.]+", full) == [B]
-    assert "|" not in matrix.render({}, short=False)
+    assert "|" not in matrix.render({}, {}, short=False)

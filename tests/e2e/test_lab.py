@@ -9,8 +9,6 @@ import pytest
 from tests.lab import CommandError, Host, HostOff, Lab
 from tests.lab.shell import until
 
-pytestmark = pytest.mark.smoke
-
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:

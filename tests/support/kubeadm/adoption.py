@@ -1,32 +1,25 @@
-"""Adopt a cluster that real kubeadm built behind keepalived, under load. The tests run in order."""
+"""Adopt a cluster that real kubeadm built behind keepalived, under load."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
 import yaml
 
-from tests.lab import Host, Lab, bundle, each
-from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
-from tests.support.cluster import checks, dead_host, web
+from tests.lab import Host, bundle, each
+from tests.support.cluster import checks, web
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
 from tests.support.kubeadm.cases import AUTHORIZATION, CASES, fragment
 from tests.support.kubeadm.preload import for_kubeadm
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
-
-OLD, NEW = PREVIOUS_MINOR, CURRENT
 AS_IF_PULLED = "ctr -n k8s.io images ls -q | xargs -I{} ctr -n k8s.io images label {} kubefort.io/import="
 DROP_EDITS = "--ignore-preflight-errors=ManifestEdits"
 SCHEDULER = "/etc/kubernetes/manifests/kube-scheduler.yaml"
 
 
-@pytest.fixture(scope="module")
-def operator(lab: Lab) -> Operator:
+def build_with_kubeadm(operator: Operator) -> None:
     """Build the kubeadm cluster with an operator's settings, and with one scheduler manifest edited by hand."""
-    operator = Operator.with_hosts(lab, "trixie", OLD, 3, 1)
     each(lambda host: host.write(*AUTHORIZATION), operator.control_planes)
     settings = {key: value for key, value in fragment(*CASES).items() if key != "etcd"}  # the lab sets etcd's image
     kubeadm = replace(for_kubeadm(operator), settings=yaml.safe_dump(settings))
@@ -38,12 +31,11 @@ def operator(lab: Lab) -> Operator:
     edited.run("sed", "-i", r"s/^\( *- \)kube-scheduler$/&\n\1--v=1/", SCHEDULER)
     each(lambda host: host.run("sh", "-c", AS_IF_PULLED), operator.hosts)
     operator.install()
-    operator.first.put(bundle.ensure(OLD), BUNDLE)
+    operator.first.put(bundle.ensure(operator.version), BUNDLE)
     web.deploy(operator)
     checks.deploy_echo(operator)
     checks.pod_network_works(operator)
     operator.retry("the edited scheduler", lambda: "--v=1" in edited.run("pgrep", "-a", "kube-scheduler"), 120)
-    return operator
 
 
 def processes(operator: Operator) -> set[tuple[str, ...]]:
@@ -57,7 +49,7 @@ def files(host: Host) -> str:
     return host.run("find", "/etc/kubernetes", "/etc/containerd", "/usr/local/bin", "-printf", "%p %C@\n")
 
 
-def test_adopt_without_yes_only_plans(operator: Operator) -> None:
+def plan_without_a_change(operator: Operator) -> None:
     before = processes(operator), each(files, operator.hosts)
     settings = operator.kfctl("adopt", "--dry-run")
     assert (f"endpoint: {operator.vip}:6443" in settings, "dns: none" in settings) == (True, False)
@@ -77,7 +69,7 @@ def test_adopt_without_yes_only_plans(operator: Operator) -> None:
     assert (processes(operator), each(files, operator.hosts)) == before
 
 
-def test_matching_components_are_not_restarted(operator: Operator) -> None:
+def adopt_without_needless_restarts(operator: Operator) -> None:
     before = processes(operator)
     dns = {each for each in before if each[1] == "coredns"}
     with web.no_downtime(operator, "adopt"):
@@ -89,24 +81,3 @@ def test_matching_components_are_not_restarted(operator: Operator) -> None:
     assert ended == sorted([*pods, *((host, "pause") for host, _ in pods)])
     checks.nothing_to_change(operator)
     checks.view_changes_nothing(operator)
-
-
-def test_adopted_cluster_can_be_upgraded(operator: Operator) -> None:
-    operator.add_bundle(bundle.ensure(NEW))
-    operator.kfctl("upgrade", "apply", NEW, "--yes", timeout=1500)
-    assert checks.kubelets(operator) == {NEW}
-    checks.cluster_works(operator)
-
-
-def test_applications_survive_the_first_host(operator: Operator) -> None:
-    dead_host.deploy(operator)
-    assert dead_host.cut(operator, operator.first).gap_s < 40, "Kubernetes alone takes longer"
-    dead_host.restore(operator, operator.first)
-
-
-def test_reset_removes_kubeadm_credentials(operator: Operator) -> None:
-    worker = operator.workers.pop()
-    operator.kfctl("node", "remove", worker.name, "--no-drain", "--yes")
-    assert not worker.exists("/etc/kubernetes/kubelet.conf")
-    assert worker.run("find", "/etc", "-path", "/etc/kubernetes*", "-name", "kubelet.conf") == ""
-    checks.nodes_ready(operator)

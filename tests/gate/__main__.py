@@ -1,0 +1,54 @@
+"""make gate: run the journeys in tests/gate/journeys.py. A run goes on where the last one stopped."""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import inspect
+import os
+import sys
+
+from tests.gate.journeys import JOURNEYS, Journey
+from tests.gate.runner import Gate, Route
+from tests.support.paths import REPOSITORY
+from tests.tools import record
+
+SCENARIOS = [f"{journey.name}/{scenario.__name__}" for journey in JOURNEYS for scenario in journey.scenarios]
+SETTINGS = ("STEP", "PYTEST_ADDOPTS")
+"""Variables that would change what a journey tests."""
+
+
+def arguments(scenarios: list[str]) -> tuple[str, ...]:
+    return (*record.PYTEST, "-x", *(f"tests/gate/test_journeys.py::test_scenario[{each}]" for each in scenarios))
+
+
+def route(journey: Journey) -> Route:
+    """A journey's code is its cluster, its list of scenarios, and their modules."""
+    own = [each for each in SCENARIOS if each.startswith(f"{journey.name}/")]
+    modules = (sys.modules[scenario.__module__] for scenario in journey.scenarios)
+    code = "\n".join([*own, inspect.getsource(journey.cluster), *map(inspect.getsource, modules)])
+    return Route(arguments(own), hashlib.sha256(code.encode()).hexdigest()[:16])
+
+
+def main() -> int:
+    routes = {journey.name: route(journey) for journey in JOURNEYS}
+    parser = argparse.ArgumentParser(prog="python -m tests.gate", description=__doc__)
+    parser.add_argument("only", nargs="*", help="run only these journeys, or only these JOURNEY/SCENARIO")
+    parser.add_argument("--core", action="store_true", help="run only the journeys of CI, and change no committed file")
+    parser.add_argument("--again", action="store_true", help="also run what has passed")
+    options = parser.parse_args()
+    if options.only and {*options.only} <= {*SCENARIOS}:
+        print("Single scenarios do not count for the gate.", flush=True)
+        os.execv(sys.executable, [sys.executable, *arguments(options.only)])
+    if unknown := [name for name in options.only if name not in routes]:
+        expected = "\n  ".join([f"journeys ({', '.join(routes)}), or only scenarios:", *SCENARIOS])
+        parser.error(f"cannot run {unknown[0]}: expected {expected}")
+    if found := [name for name in SETTINGS if os.environ.get(name)]:
+        parser.error(f"cannot run the gate: {found[0]} changes what it tests; unset it")
+    names = options.only or [journey.name for journey in JOURNEYS if journey.core or not options.core]
+    gate = Gate(REPOSITORY, routes)
+    return record.interruptible(lambda: gate.run(names, again=options.again, keep=not options.core))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,91 @@
+"""Build the cluster of each journey, with the commands that an operator would use.
+
+Every cluster runs the echo pods of `checks.cluster_works`. One that is built at PREVIOUS_MINOR can be upgraded once.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from tests.lab import Lab
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.support.cluster import checks, run_modes, services, stack, web
+from tests.support.cluster.operator import Operator
+from tests.support.kubeadm import adoption
+
+
+@contextmanager
+def five_hosts_from_the_package(lab: Lab) -> Iterator[Operator]:
+    """Follow the README: install the package, run `kfctl init`, and run `kfctl join` on each other host."""
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 2)
+    services.configure(operator, 10)
+    operator.build()
+    checks.deploy_echo(operator)
+    services.publish(operator)
+    yield operator
+
+
+@contextmanager
+def four_hosts_from_one_file(lab: Lab) -> Iterator[Operator]:
+    def listed(*command: str) -> Any:
+        return json.loads(operator.first.run("kfctl", *command, "list", "-o", "json"))
+
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 1)
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    web.deploy(operator)
+    assert [(each["kind"], each["status"]) for each in listed("operation")] == [("bootstrap", "succeeded")]
+    tokens = sorted((each["role"], each["usesLeft"]) for each in listed("token"))
+    assert tokens == [("control-plane", 1), ("worker", 1)], "only those of the join commands that init printed last"
+    yield operator
+
+
+@contextmanager
+def five_hosts_with_real_applications(lab: Lab) -> Iterator[Operator]:
+    with stack.cluster(lab, PREVIOUS_MINOR) as operator:
+        checks.deploy_echo(operator)
+        yield operator
+
+
+@contextmanager
+def one_host_in_each_run_mode(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 0)
+    run_modes.one_in_each(operator)
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    yield operator
+
+
+@contextmanager
+def three_hosts_with_one_coordinator(lab: Lab) -> Iterator[Operator]:
+    """Keep the coordinator on the first host, where a test can stop it at a step of its choice."""
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 0)
+    operator.settings["store"] = "sqlite"
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    yield operator
+
+
+@contextmanager
+def four_hosts_adopted_from_kubeadm(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 1)
+    adoption.build_with_kubeadm(operator)
+    adoption.plan_without_a_change(operator)
+    adoption.adopt_without_needless_restarts(operator)
+    yield operator
+
+
+@contextmanager
+def one_host(lab: Lab) -> Iterator[Operator]:
+    """Follow the README's path for one host. No drain could ever satisfy the budget of its one pod."""
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 1, 0, with_vip=False)
+    services.configure(operator, 2)
+    operator.install()
+    assert "nowhere to run" not in operator.init("--control-plane-workloads")
+    checks.deploy_echo(operator)
+    services.apply(operator, services.deployment(tolerant=False), services.budget(1), services.service())
+    assert operator.get("node", operator.first.name)["spec"].get("taints") is None
+    yield operator

@@ -1,0 +1,117 @@
+"""The gate: the journeys that a release must pass. Whatever is added here displaces something else.
+
+A journey builds one cluster, and takes it through its scenarios in order. A scenario gets a healthy cluster and hands a
+healthy one back, so it can also run alone: `make gate ONLY=quickstart/all_hosts_lose_power`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+from tests.gate import clusters
+from tests.gate.scenarios import (
+    applications,
+    crashes,
+    diagnosis,
+    healing,
+    joining,
+    restores,
+    rollouts,
+    run_modes,
+    virtual_ip,
+    virtual_machine,
+)
+from tests.lab import Lab
+from tests.support.cluster.operator import Operator
+
+
+@dataclass(frozen=True)
+class Journey:
+    """CI runs the journeys that are in the `core`."""
+
+    name: str
+    cluster: Callable[[Lab], AbstractContextManager[Operator]]
+    scenarios: tuple[Callable[[Operator], None], ...]
+    core: bool = False
+
+
+JOURNEYS = (
+    Journey(
+        "quickstart",
+        clusters.five_hosts_from_the_package,
+        (
+            joining.the_cluster_is_as_the_readme_says,
+            joining.a_second_run_changes_nothing,
+            diagnosis.doctor_tries_pods_on_all_nodes,
+            healing.the_first_host_dies,
+            healing.all_hosts_lose_power,
+            healing.drift_is_repaired,
+            healing.the_pod_network_and_dns_are_repaired,
+            joining.a_worker_leaves_and_joins_again,
+        ),
+        core=True,
+    ),
+    Journey(
+        "upgrade",
+        clusters.four_hosts_from_one_file,
+        (
+            rollouts.an_upgrade_fails_no_request,
+            virtual_ip.stalls_and_overload_break_no_connection,
+            diagnosis.frozen_processes_are_reported_at_once,
+        ),
+        core=True,
+    ),
+    Journey(
+        "lived-in",
+        clusters.five_hosts_with_real_applications,
+        (
+            applications.through_an_upgrade,
+            applications.through_a_rolling_reboot,
+            applications.through_the_death_of_the_leading_host,
+            applications.through_a_power_loss,
+        ),
+    ),
+    Journey(
+        "run-modes",
+        clusters.one_host_in_each_run_mode,
+        (
+            run_modes.units_and_containers_are_repaired,
+            virtual_ip.a_planned_move_breaks_nothing,
+            virtual_ip.watches_leave_a_frozen_holder,
+            virtual_ip.a_former_holder_leaves_its_stopped_api_server,
+            run_modes.a_conversion_fails_no_request,
+            run_modes.every_run_mode_returns_after_a_power_loss,
+        ),
+    ),
+    Journey(
+        "disasters",
+        clusters.three_hosts_with_one_coordinator,
+        (
+            crashes.an_upgrade_survives_faults_between_its_phases,
+            crashes.a_conversion_survives_crashes_at_every_step,
+            restores.a_snapshot_brings_back_a_lost_quorum,
+            restores.a_backup_brings_back_the_cluster_on_a_new_host,
+        ),
+    ),
+    Journey(
+        "adoption",
+        clusters.four_hosts_adopted_from_kubeadm,
+        (
+            rollouts.an_upgrade_is_rolled_back,
+            joining.a_removed_worker_keeps_no_credentials,
+        ),
+    ),
+    Journey(
+        "one-host",
+        clusters.one_host,
+        (
+            diagnosis.a_support_bundle_has_no_keys,
+            rollouts.an_upgrade_leaves_the_only_pod_in_place,
+            rollouts.the_coordinator_reboots_its_own_host,
+            healing.all_hosts_lose_power,
+            virtual_machine.a_bare_machine_joins_reboots_and_loses_power,
+        ),
+    ),
+)

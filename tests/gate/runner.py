@@ -1,0 +1,97 @@
+"""Run the journeys that have not passed on this state of the product, and say whether the gate has passed.
+
+Each journey has its own file in RESULTS, so that the results of several machines can be copied together.
+`make gate` also keeps those of the current product in RECORD, which is committed, so that another clone can go on.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from tests.tools import record
+from tests.tools.record import Result
+
+RESULTS = "build/gate"
+RECORD = "tests/gate/results.json"
+JOURNEY_MINUTES = 90
+BUDGET_MINUTES = 180
+INTERRUPTED = "interrupted"
+
+
+@dataclass(frozen=True)
+class Route:
+    """How to run a journey: Python's `arguments`, and a digest of the journey's own `code`."""
+
+    arguments: tuple[str, ...]
+    code: str
+
+
+class Gate:
+    """The journeys, by name, and their results on the product as it is when this object is made."""
+
+    def __init__(self, top: Path, routes: Mapping[str, Route]) -> None:
+        self._top, self._routes, self._product = top, routes, record.digest(top)
+
+    def result(self, name: str) -> Result | None:
+        """Return the journey's last result on this product."""
+        found = (record.load(self._top / file).get(name) for file in (f"{RESULTS}/{name}.json", RECORD))
+        return next((each for each in found if each and each.product == self._product), None)
+
+    def state(self, name: str) -> str:
+        return record.state(self.result(name), self._routes[name].code)
+
+    def run(self, names: Sequence[str], *, again: bool = False, keep: bool = True) -> int:
+        """Run these journeys, unless they have passed. Report on the whole gate, and return 0 if these have passed.
+
+        Unless `keep` is false, update RECORD.
+        """
+        for number, name in enumerate(names, 1):
+            if again or self.state(name) != "passed":
+                print(f"[{number}/{len(names)}] {name}: ", end="")
+                self._travel(name)
+        results = {name: result for name in self._routes if (result := self.result(name))}
+        self._report(results)
+        if keep and results != record.load(self._top / RECORD):
+            record.write(self._top / RECORD, results)
+            print(f"{RECORD} has changed. Run `make generate`, and commit it with the pages.")
+        return 0 if all(self.state(name) == "passed" for name in names) else 1
+
+    def _travel(self, name: str) -> None:
+        route, last, file = self._routes[name], self.result(name), self._top / RESULTS / f"{name}.json"
+        repeats = () if last is None else (*last.repeats, *([last.reason] if last.reason else []))
+        commit = record.git(self._top, "rev-parse", "HEAD")[:12]
+        result = Result("failed", commit, route.code, record.today(), 0, INTERRUPTED, {}, self._product, repeats)
+        record.write(file, {name: result})  # stays if this process dies
+        log, started = file.with_name(f"{name}-{len(repeats) + 1}.log"), time.monotonic()
+        failure, ran = record.execute(self._top, route.arguments, log, JOURNEY_MINUTES)
+        lines = log.read_text(errors="replace").splitlines()
+        if failure:
+            print(*lines[-150:], f"The hosts' logs are in build/logs/gate-{name}.", sep="\n", flush=True)
+            steps = [line.split()[1] for line in lines if line.startswith(record.PROGRESS) and "FAILED" in line]
+            failure = f"failed in {steps[0]}" if steps else failure
+        result = replace(result, seconds=round(time.monotonic() - started), reason=failure, ran=ran)
+        if record.digest(self._top) != self._product:
+            record.write(file, {name: replace(result, reason="the product changed during the run")})
+            raise SystemExit("the product has changed since the gate started; run it again")
+        record.write(file, {name: replace(result, result="failed" if failure else "passed")})
+
+    def _report(self, results: Mapping[str, Result]) -> None:
+        print(f"\nThe gate on product {self._product}:")
+        for name in self._routes:
+            result = results.get(name)
+            details = f"{result.seconds / 60:5.1f} min  {result.reason}" if result else ""
+            print(f"  {name:14}{self.state(name):22}{details}".rstrip())
+        minutes = sum(result.seconds for result in results.values()) / 60
+        print(f"  {'total':36}{minutes:5.1f} min of a budget of {BUDGET_MINUTES}")
+        for name, result in results.items():
+            if result.repeats:
+                print(f"Repeated: {name} ({'; '.join(result.repeats)})")
+        if missing := [name for name in self._routes if self.state(name) != "passed"]:
+            print(f"The gate is not complete. `make gate` goes on with: {', '.join(missing)}.")
+        else:
+            print("The gate has passed.")

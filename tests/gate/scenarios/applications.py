@@ -1,0 +1,35 @@
+"""Real applications lose no row and keep their primary, whatever happens to the hosts. See tests/bench/lived_in.py."""
+
+from __future__ import annotations
+
+from tests.lab.artifacts import CURRENT
+from tests.support.cluster import dead_host, lived_in
+from tests.support.cluster.lived_in import Outcome
+from tests.support.cluster.operator import Operator
+
+
+def _check(outcome: Outcome, *, planned: bool) -> None:
+    assert not outcome.needed_a_person, outcome.problem
+    assert (outcome.lost_rows, outcome.needless_failovers) == (0, 0)
+    if planned:
+        assert (outcome.failed_requests, outcome.failed_api_requests) == (0, 0)
+        assert min(outcome.requests, outcome.api_requests, outcome.acknowledged_rows) > 100
+
+
+def through_an_upgrade(operator: Operator) -> None:
+    _check(lived_in.upgrade(operator, CURRENT), planned=True)
+
+
+def through_a_rolling_reboot(operator: Operator) -> None:
+    _check(lived_in.reboot(operator), planned=True)
+
+
+def through_the_death_of_the_leading_host(operator: Operator) -> None:
+    dead_host.lead_everything(operator, operator.first)
+    _check(lived_in.death(operator, operator.first), planned=False)
+
+
+def through_a_power_loss(operator: Operator) -> None:
+    outcome = lived_in.power_loss(operator)
+    _check(outcome, planned=False)
+    assert outcome.failovers > 0, "the clients must notice that PostgreSQL has restarted"

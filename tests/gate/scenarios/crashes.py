@@ -1,0 +1,44 @@
+"""A few points of the crash matrices in tests/e2e/faults. KUBEFORT_SEED, or else today's date, chooses them."""
+
+from __future__ import annotations
+
+import random
+import time
+
+from tests.lab import bundle
+from tests.support.cluster import crash_injection, upgrade_faults
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import Operator
+from tests.support.cluster.retry import run_until_success
+from tests.support.cluster.run_modes import active_modes, setting
+from tests.support.cluster.upgrade_versions import NEW
+
+FAULTS = 3
+COORDINATOR = "kubefort-coordinator"
+
+
+def an_upgrade_survives_faults_between_its_phases(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(NEW))
+    cells = upgrade_faults.cells(operator, upgrade_faults.UPGRADE, 0)
+    chosen = random.Random(upgrade_faults.SEED).sample(sorted(cells), FAULTS)
+    upgrade_faults.survive(operator, upgrade_faults.UPGRADE, "upgrade", {done: cells[done] for done in chosen})
+    operator.version = NEW
+
+
+def a_conversion_survives_crashes_at_every_step(operator: Operator) -> None:
+    """Convert one etcd member while the coordinator crashes, and convert it back while the agent does."""
+
+    def convert(mode: str) -> None:
+        run_until_success(operator.first, operator.change_command(setting(["etcd"], mode, host.name)), tries=30)
+        assert active_modes(host, "etcd") == [mode]
+
+    host, since = operator.control_planes[-1], time.time()
+    with Load(operator, writes=5, reads=1, watches=0, timeout=5.0, name="conversion") as load:
+        with crash_injection.crashing(operator.first, COORDINATOR):
+            convert("systemd")
+            steps = crash_injection.around(crash_injection.journal_entries(operator, "convert", since))
+            assert steps <= crash_injection.crashes(operator.first, COORDINATOR)
+        with crash_injection.crashing_around_every_resource(host, minimum=1):
+            convert("static-pod")
+    assert load.created
+    assert load.lost() == []

@@ -1,0 +1,57 @@
+"""Create a cluster, and add and remove hosts."""
+
+from __future__ import annotations
+
+from tests.support.cluster import services
+from tests.support.cluster.operator import ADMIN, Operator
+
+
+def the_cluster_is_as_the_readme_says(operator: Operator) -> None:
+    """Check the roles, the Service address, kubeadm's view of the certificates, and a user's kubeconfig."""
+    shell = operator.first
+    labelled = operator.get("nodes", "--selector=node-role.kubernetes.io/control-plane")["items"]
+    assert {node["metadata"]["name"] for node in labelled} == {host.name for host in operator.control_planes}
+    status = shell.run("kfctl", "status")
+    assert all(host.name in status for host in operator.hosts), status
+
+    address = services.address_of(operator)
+    assert address in {services.pool_address(operator, index) for index in range(10)}
+    operator.retry("kfctl vip status lists it", lambda: address in shell.run("kfctl", "vip", "status"), 20)
+
+    output = shell.run("kubeadm", "certs", "check-expiration", f"--kubeconfig={ADMIN}")
+    for certificate in ("apiserver", "etcd-server", "front-proxy-client", "controller-manager.conf"):
+        assert certificate in output
+    assert "MISSING" not in output.upper()
+
+    shell.run("kfctl", "kubeconfig", "--user=alice", "--group=developers", "--output-file=/root/alice.conf")
+    assert "developers" in shell.run("kubectl", "--kubeconfig=/root/alice.conf", "auth", "whoami")
+
+
+def a_second_run_changes_nothing(operator: Operator) -> None:
+    def state() -> tuple[str, list[str]]:
+        pids = [host.run("pgrep", "-x", "kubelet|etcd|kube-apiserver") for host in (operator.first, worker)]
+        return operator.get("node", worker.name)["metadata"]["uid"], pids
+
+    worker = operator.workers[0]
+    before = state()
+    worker.run(*operator.token(), timeout=120)
+    operator.first.run(*operator.init_command(), timeout=120)
+    assert state() == before
+
+
+def a_worker_leaves_and_joins_again(operator: Operator) -> None:
+    worker = operator.workers[-1]
+    operator.kfctl("node", "remove", worker.name, "--no-drain", "--yes", timeout=300)
+    assert worker.name not in {node["metadata"]["name"] for node in operator.get("nodes")["items"]}
+    for path in ("/etc/kubernetes", "/var/lib/kubelet", "/etc/cni/net.d/10-kubefort.conflist"):
+        assert not worker.exists(path), path
+    assert "cni0" not in worker.run("ip", "link")
+    operator.join(worker)
+
+
+def a_removed_worker_keeps_no_credentials(operator: Operator) -> None:
+    """The worker has joined with kubeadm, and its directories were not Kubefort's."""
+    worker = operator.workers.pop()
+    assert worker.exists("/etc/kubernetes/kubelet.conf")
+    operator.kfctl("node", "remove", worker.name, "--no-drain", "--yes")
+    assert worker.run("find", "/etc", "-path", "/etc/kubernetes*", "-name", "kubelet.conf") == ""

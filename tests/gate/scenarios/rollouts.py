@@ -1,0 +1,53 @@
+"""Upgrade and reboot the hosts in turn."""
+
+from __future__ import annotations
+
+import json
+
+from tests.lab import bundle
+from tests.lab.artifacts import CURRENT
+from tests.support.cluster import checks, rolling_reboot, services, web
+from tests.support.cluster.operator import Operator
+
+NEW_BUNDLE = "/root/bundle-new"
+
+
+def an_upgrade_fails_no_request(operator: Operator) -> None:
+    old = operator.version
+    operator.first.put(bundle.ensure(CURRENT), NEW_BUNDLE)
+    with web.no_downtime(operator, "upgrade"):
+        operator.kfctl("upgrade", "apply", CURRENT, "--yes", f"--bundle={NEW_BUNDLE}", timeout=900)
+    operator.version = CURRENT
+    pods = operator.get("pods", "--namespace=kube-system")["items"]
+    images = {container["image"] for pod in pods for container in pod["spec"]["containers"]}
+    assert not any(old in image for image in images), images
+    assert "already" in operator.kfctl("upgrade", "plan", CURRENT)
+
+
+def an_upgrade_is_rolled_back(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(CURRENT))
+    operator.kfctl("upgrade", "apply", CURRENT, "--yes", timeout=1500)
+    checks.cluster_works(operator)
+    operator.lab.observe()
+    plan = json.loads(operator.first.run("kfctl", "upgrade", "rollback", "--dry-run", "-o", "json"))
+    assert {host["to"] for host in plan["hosts"]} == {operator.version}
+    assert any(phase["lastTook"] > 0 for phase in plan["phases"])
+    assert checks.kubelets(operator) == {CURRENT}, "a dry run changes nothing"
+    operator.kfctl("upgrade", "rollback", timeout=900)
+
+
+def an_upgrade_leaves_the_only_pod_in_place(operator: Operator) -> None:
+    def pods() -> list[str]:
+        return [pod["metadata"]["uid"] for pod in operator.get("pods", f"--selector=app={services.NAME}")["items"]]
+
+    (before,) = pods()
+    operator.add_bundle(bundle.ensure(CURRENT))
+    operator.kfctl("upgrade", "apply", CURRENT, "--yes")
+    operator.version = CURRENT
+    assert pods() == [before]
+
+
+def the_coordinator_reboots_its_own_host(operator: Operator) -> None:
+    before = rolling_reboot.boot_id(operator.first)
+    rolling_reboot.reboot_all(operator, 300, interval=1)
+    assert rolling_reboot.boot_id(operator.first) != before

@@ -1,0 +1,86 @@
+"""The API's virtual IP moves when that helps, and only then."""
+
+from __future__ import annotations
+
+import json
+import time
+
+from tests.lab import until
+from tests.support.cluster import checks, overload
+from tests.support.cluster.background_command import BackgroundCommand
+from tests.support.cluster.load import Load
+from tests.support.cluster.operator import ADMIN, Operator
+from tests.support.cluster.run_modes import active_modes
+from tests.support.cluster.vip_monitor import HolderMonitor
+
+
+def _holder(operator: Operator) -> str:
+    return str(json.loads(operator.first.run("kfctl", "vip", "status", "--output=json"))["holder"])
+
+
+def a_planned_move_breaks_nothing(operator: Operator) -> None:
+    """No request fails, and watches and an exec session continue."""
+    previous = _holder(operator)
+    shell = next(host for host in reversed(operator.control_planes) if host.name != previous)
+    client = ("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443")
+    pod = checks.echo_pods(operator)[shell.name][0]
+    talk = ("exec", pod, "--", "/bin/sh", "-c", "while :; do echo tick; sleep 1; done")
+    with BackgroundCommand(shell, *client, *talk) as session, Load(operator, watches=20, name="planned-move") as load:
+        session.wait_for("tick")
+        time.sleep(2)
+        operator.first.run("kfctl", "vip", "move", timeout=180)
+        assert _holder(operator) != previous
+        ticks = session.output.count("tick")
+        until("the exec session continues", lambda: session.output.count("tick") > ticks + 3, 15)
+        load.settle()
+        print(load.summary(), load.reasons(), sep="\n")
+        assert (load.failed, load.missed(), load.reconnects) == ([], 0, 0)
+
+
+def watches_leave_a_frozen_holder(operator: Operator) -> None:
+    for process in ("kube-apiserver", "etcd"):
+        _freeze_on_the_holder(operator, process)
+
+
+def _freeze_on_the_holder(operator: Operator, process: str) -> None:
+    checks.api_servers_ready(operator)
+    previous = checks.one_holder(operator)
+    host = next(each for each in operator.control_planes if each.name == previous)
+    with Load(operator, writes=4, reads=2, watches=3, name=f"frozen-{process}") as load:
+        until("the watches see writes", lambda: all(load.seen), 30)
+        with HolderMonitor(operator) as monitor:
+            host.run("pkill", "-STOP", "-x", process)
+            try:
+                until("another host holds the address", lambda: {*monitor.holders()} - {previous}, 30)
+                old = len(load.created)
+                # They are reset after failover.resetAfterSeconds, or would see nothing until the process continues.
+                until("every watch sees a new write", lambda: all(s & {*load.created[old:]} for s in load.seen), 20)
+                assert load.reconnects >= load.watches
+            finally:
+                host.run("pkill", "-CONT", "-x", process)
+        load.settle()
+        assert load.missed() == 0
+    checks.api_servers_ready(operator)
+
+
+def a_former_holder_leaves_its_stopped_api_server(operator: Operator) -> None:
+    host = next(each for each in operator.control_planes if active_modes(each, "kube-apiserver") == ["static-pod"])
+    if _holder(operator) != host.name:
+        operator.first.run("kfctl", "vip", "move", host.name, timeout=180)
+
+    def is_local() -> bool:
+        return f" {operator.vip}/" in host.run("ip", "-brief", "address")
+
+    operator.first.run("kfctl", "vip", "move", timeout=180)
+    assert is_local()
+    host.run("pkill", "-STOP", "-x", "kubelet")  # or it would start the API server again at once
+    try:
+        host.run("pkill", "-TERM", "-x", "kube-apiserver")
+        until("the drain ends before its 30 seconds are over", lambda: not is_local(), 20)
+        assert host.run("kubectl", f"--kubeconfig={ADMIN}", f"--server=https://{operator.vip}:6443", "get", "nodes")
+    finally:
+        host.run("pkill", "-CONT", "-x", "kubelet")
+
+
+def stalls_and_overload_break_no_connection(operator: Operator) -> None:
+    overload.short_check(operator)

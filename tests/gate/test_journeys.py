@@ -1,0 +1,88 @@
+"""Run each scenario on its journey's cluster, and check that the cluster is healthy before and after it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.gate.journeys import JOURNEYS, Journey
+from tests.lab import Lab
+from tests.support.cluster import checks, services
+from tests.support.cluster.operator import Operator
+from tests.support.paths import REPOSITORY
+from tests.tools.record import PROGRESS
+
+pytestmark = pytest.mark.timeout(3600)
+
+SCENARIOS = [
+    pytest.param(journey, scenario, id=f"{journey.name}/{scenario.__name__}")
+    for journey in JOURNEYS
+    for scenario in journey.scenarios
+]
+
+
+def check_health(operator: Operator) -> None:
+    """Judge from a pod, from a client outside, and with kfctl."""
+    checks.cluster_works(operator)
+    assert checks.kubelets(operator) == {operator.version}
+    if address := services.assigned(operator).get(services.NAME):
+        services.wait_for_page(operator, address)
+    checks.nothing_to_change(operator, 120)
+    operator.retry("kfctl status finds no error", lambda: operator.first.run("kfctl", "status"), 120)
+
+
+@contextlib.contextmanager
+def reported(title: str, lab: Lab) -> Iterator[None]:
+    """Print the duration of a step for `make gate`. If the step fails, save the hosts' logs."""
+    begin, result = time.monotonic(), "FAILED"
+    try:
+        yield
+        result = "passed"
+    finally:
+        print(f"\n{PROGRESS}{title:<60}{result}{time.monotonic() - begin:6.0f} s", flush=True)
+        if result != "passed":
+            lab.logs(REPOSITORY / "build/logs" / lab.name)
+
+
+class Clusters(contextlib.ExitStack):
+    """Keeps the cluster of one journey at a time."""
+
+    current: tuple[Journey, Operator] | None = None
+
+    def of(self, journey: Journey) -> Operator:
+        if self.current is None or self.current[0] != journey:
+            self.discard()
+            lab = self.enter_context(Lab(f"gate-{journey.name}"))
+            with reported(journey.cluster.__name__, lab):
+                operator = self.enter_context(journey.cluster(lab))
+                check_health(operator)
+            lab.observe()
+            self.current = (journey, operator)
+        return self.current[1]
+
+    def discard(self) -> None:
+        self.current = None
+        self.close()
+
+
+@pytest.fixture(scope="module")
+def clusters() -> Iterator[Clusters]:
+    with Clusters() as clusters:
+        yield clusters
+
+
+@pytest.mark.parametrize(("journey", "scenario"), SCENARIOS)
+def test_scenario(clusters: Clusters, journey: Journey, scenario: Callable[[Operator], None]) -> None:
+    """After a failure, the next scenario gets a new cluster."""
+    operator = clusters.of(journey)
+    try:
+        with reported(scenario.__name__, operator.lab):
+            scenario(operator)
+            check_health(operator)
+        operator.lab.observe()
+    except BaseException:
+        clusters.discard()
+        raise
