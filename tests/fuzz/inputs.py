@@ -195,7 +195,7 @@ VALID: Mapping[str, Sequence[Any]] = {
     "host": HOSTS,
     "hosts": HOSTS,
     "hostname": (*HOSTS, "new-1", "new-2"),
-    "kubernetes_version": ("v1.36.2", "v1.20.3"),
+    "kubernetes_version": ("v1.36.2", "v1.29.4"),
     "machine_id": tuple(f"machine-{name}" for name in (*HOSTS, "new-1", "new-2")),
     "name": (*HOSTS, *COMPONENTS, "pki/ca.key", "pki/sa.key", "pki/ca.crt", "apiserver", "admin.conf", "viewer"),
     "protocol": (1,),

@@ -26,7 +26,7 @@ CURRENT = "v1.34.3"
 """The version of the demo and of most tests."""
 PREVIOUS_PATCH = "v1.34.0"
 PREVIOUS_MINOR = "v1.33.4"
-OLDEST = "v1.20.3"
+OLDEST = "v1.29.4"
 """The oldest minor version that Kubefort supports. It runs on bookworm hosts."""
 OFFICIAL_ONLY = ("v1.35.6", "v1.36.2")
 """Versions that are not packaged, and that the kubeadm parity tests add if the official downloads are reachable."""
@@ -96,9 +96,9 @@ def fetch_binaries(version: str) -> Path:
 
 
 def helm(version: str = CURRENT) -> Path:
-    """Return a real helm from conda-forge for a Kubernetes version: 3.9, 3.19, or from 1.35 Helm 4."""
-    old, third, fourth = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
-    return _unpacked(old if minor(version) < 24 else third if minor(version) < 35 else fourth) / "bin/helm"
+    """Return a real helm from conda-forge for a Kubernetes version: 3.19, or from 1.35 Helm 4."""
+    third, fourth = (pin for pin in _PINS if pin.filename.startswith("kubernetes-helm-"))
+    return _unpacked(third if minor(version) < 35 else fourth) / "bin/helm"
 
 
 def prefetch(versions: Iterable[str]) -> None:

@@ -15,7 +15,6 @@ import yaml
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import Taint
 from kubefort.model.spec import Node
-from kubefort.model.versions import parse
 from kubefort.system.process import run
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
@@ -151,8 +150,6 @@ async def test_kubeadm_can_create_a_token_and_join(version: str, server: ApiServ
     manager = fetch_binaries(version) / "kube-controller-manager"
     argv = [str(manager), f"--kubeconfig={configuration}", "--controllers=bootstrapsigner", "--leader-elect=false"]
     argv += ["--bind-address=127.0.0.1", f"--secure-port={free_ports(1)[0]}", f"--cert-dir={tmp_path}"]
-    if version == OLDEST:
-        argv.append("--port=0")
     with run_process(tmp_path / "manager.log", *argv) as signer:
 
         async def signed() -> None:
@@ -163,7 +160,7 @@ async def test_kubeadm_can_create_a_token_and_join(version: str, server: ApiServ
         await eventually(signed, signer)
     arguments = ["join", command[1], "--token", command[2], "--discovery-token-ca-cert-hash", command[3]]
     if version == OLDEST:
-        # This kubeadm has no `join --dry-run`. Its preflight phase runs discovery and reads every ConfigMap.
+        # The preflight phase runs discovery and reads every ConfigMap.
         arguments[1:1] = ["phase", "preflight"]
     else:
         arguments += ["--dry-run"]
@@ -176,8 +173,7 @@ async def test_kubeadm_can_create_a_token_and_join(version: str, server: ApiServ
 async def test_bootstrap_token_can_read_the_join_config_maps(version: str, server: ApiServer) -> None:
     await eventually(lambda: install(server.client, objects(version, server)), but=Unavailable)
     bootstrapper = server.client_of("system:bootstrap:abcdef", "system:bootstrappers:kubeadm:default-node-token")
-    name = "kubelet-config-1.20" if version == OLDEST else "kubelet-config"
-    for wanted in ("kubeadm-config", name, "kube-proxy"):
+    for wanted in ("kubeadm-config", "kubelet-config", "kube-proxy"):
         # The authorizer sees a new role only after a short delay.
         found = await eventually(lambda w=wanted: bootstrapper.get("ConfigMap", w, "kube-system"), but=ApiError)  # type: ignore[misc]
         assert found is not None
@@ -208,9 +204,8 @@ async def test_node_labelling_is_idempotent_and_keeps_existing_values(version: s
     assert node_patch(marked, node, cluster) == {}
     assert marked["spec"]["podCIDRs"] == ["10.244.0.0/24"]
     assert marked["metadata"]["labels"]["zone"] == "a"
-    role = "master" if version == OLDEST else "control-plane"
     keys = {t["key"] for t in marked["spec"]["taints"]}
-    assert {"node.kubernetes.io/not-ready", f"node-role.kubernetes.io/{role}", "own"} <= keys
+    assert {"node.kubernetes.io/not-ready", "node-role.kubernetes.io/control-plane", "own"} <= keys
     assert await server.client.node_ready("m1") == (False, "the kubelet of m1 has not reported yet")
     assert await server.client.delete_node("m1")
     assert not await server.client.delete_node("m1")
@@ -296,14 +291,14 @@ async def test_a_webhook_that_refuses_evictions_is_like_a_budget(
         await add_webhook(server, "evictions", "pods/eviction", {"url": url, "caBundle": trust})
 
         async def dry_runs() -> None:
-            kind = {"apiVersion": drain.eviction_api(parse(version)), "kind": "Eviction"}
+            kind = {"apiVersion": "policy/v1", "kind": "Eviction"}
             names = ({"name": name, "namespace": "evictions"} for name in (*codes, "later"))
             found = [await server.client.dry_run({**kind, "metadata": each}) for each in names]
             assert [each and each.code for each in found] == [*codes.values(), None]
 
         await eventually(dry_runs)
         assert await server.client.list("Pod", "evictions") == pods
-        waits = await drain.evict(server.client, pods, parse(version))
+        waits = await drain.evict(server.client, pods)
     assert ["gone.example.org" in each for each in waits] == [*[True] * len(codes), False]
     left = await server.client.list("Pod", "evictions")
     assert [each["metadata"]["name"] for each in admission.replaceable(left)] == [*codes]

@@ -1,4 +1,4 @@
-"""The first API server with Pod Security admission follows the profile. tests/e2e covers the current version."""
+"""The oldest API server follows the profile. tests/e2e covers the current version."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kubefort.kubeadm import hardening
 from kubefort.model.cluster import Cluster
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 
-from tests.lab.artifacts import PACKAGED, minor
+from tests.lab.artifacts import OLDEST
 from tests.support.parity.api_server import api_server
 from tests.support.servers.processes import eventually
 
@@ -20,15 +20,14 @@ pytestmark = pytest.mark.timeout(300)
 
 
 async def test_oldest_pod_security_and_audit_policy(tmp_path: Path) -> None:
-    version = next(each for each in PACKAGED if minor(each) >= hardening.POD_SECURITY_SINCE)
-    cluster, log = Cluster(version, profile="cis"), tmp_path / hardening.AUDIT_LOG.name
+    cluster, log = Cluster(OLDEST, profile="cis"), tmp_path / hardening.AUDIT_LOG.name
     for path, content in hardening.documents("kube-apiserver", cluster).items():
         (tmp_path / path.name).write_text(yaml.safe_dump(content))
     flags = [
         f"--{flag}={tmp_path / Path(value).name if value.startswith('/') else value}"
         for flag, value in hardening.flags("kube-apiserver", cluster).items()
     ]
-    async with api_server(tmp_path, version, *flags, "--disable-admission-plugins=ServiceAccount") as server:
+    async with api_server(tmp_path, OLDEST, *flags, "--disable-admission-plugins=ServiceAccount") as server:
 
         async def create(namespace: str, *, privileged: bool) -> None:
             container = {"name": "a", "image": "a", "securityContext": {"privileged": privileged}}

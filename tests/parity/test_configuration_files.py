@@ -25,7 +25,7 @@ def judged(cluster: Cluster, content: str = "") -> flag_probe.Verdict:
 @pytest.mark.parametrize(
     ("version", "api", "fields", "patch", "is_rejected"),
     [
-        (OLDEST, "v1", {}, {}, False),  # not tried, because it would open a port
+        (OLDEST, "v1", ON_HOST, {}, False),
         (CURRENT, "v1", ON_HOST, {}, False),
         (CURRENT, "v1beta3", {}, {}, True),
         (CURRENT, "v1", {"healthzBindAddress": "0.0.0.0:10251"}, {}, True),

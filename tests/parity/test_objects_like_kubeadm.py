@@ -12,7 +12,7 @@ from kubefort.config import config_fields
 from kubefort.kubeadm.certificates import CA_FILES
 from kubefort.model.operation import AdoptArguments
 from kubefort.model.spec import NodeSpec
-from kubefort.model.versions import parse, rules
+from kubefort.model.versions import NO_BALANCERS, ROLE_KEY, parse
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 from kubefort_coordinator.features.adopt.addons import require_kept
 
@@ -54,12 +54,9 @@ def test_every_field_that_kubeadm_writes_is_known(theirs: Stock) -> None:
 
 
 def test_control_plane_labels_and_taints(theirs: Stock) -> None:
-    table = rules(parse(theirs.version))
     marking = "".join(line for line in theirs.log.splitlines() if line.startswith("[mark-control-plane]"))
-    assert set(re.findall(r"[\w.-]*node[\w.-]*kubernetes\.io/[\w-]+(?!:|[\w-])", marking)) == set(
-        table.control_plane_labels
-    )
-    assert set(re.findall(r"([\w.-]+kubernetes\.io/[\w-]+):NoSchedule", marking)) == set(table.control_plane_taints)
+    assert set(re.findall(r"[\w.-]*node[\w.-]*kubernetes\.io/[\w-]+(?!:|[\w-])", marking)) == {ROLE_KEY, NO_BALANCERS}
+    assert set(re.findall(r"([\w.-]+kubernetes\.io/[\w-]+):NoSchedule", marking)) == {ROLE_KEY}
 
 
 def by_key(objects: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
@@ -76,7 +73,7 @@ def normalized(item: Mapping[str, Any]) -> Any:
     if "subjects" in item:
         result["subjects"] = [without(subject, "apiGroup") for subject in item["subjects"]]
     if item["kind"].startswith("ClusterRole"):
-        # 1.20 writes a namespace here, which the API server drops.
+        # The API server drops a namespace here.
         result["metadata"] = without(item["metadata"], "namespace")
     return pruned(sorted_by_name(result))
 

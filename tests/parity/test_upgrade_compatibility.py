@@ -16,7 +16,7 @@ from tests.support.servers.processes import eventually
 
 pytestmark = pytest.mark.timeout(300)
 
-NAMESPACE = "default"
+NAMESPACE, OWN = "default", "own"
 
 
 @pytest.fixture(params=[OLDEST, CURRENT], scope="module")
@@ -30,9 +30,9 @@ async def server(version: str, tmp_path_factory: pytest.TempPathFactory) -> Asyn
         yield made
 
 
-def ingress(api_version: str) -> dict[str, Any]:
-    metadata = {"name": "a", "namespace": NAMESPACE}
-    return {"apiVersion": api_version, "kind": "Ingress", "metadata": metadata, "spec": {"rules": [{"host": "a.b"}]}}
+def flow_schema(api_version: str) -> dict[str, Any]:
+    spec = {"priorityLevelConfiguration": {"name": "catch-all"}}
+    return {"apiVersion": api_version, "kind": "FlowSchema", "metadata": {"name": OWN}, "spec": spec}
 
 
 async def test_total_and_failed_requests_are_counted(server: ApiServer) -> None:
@@ -46,19 +46,11 @@ async def test_total_and_failed_requests_are_counted(server: ApiServer) -> None:
 
 async def test_use_of_a_deprecated_api_is_detected(version: str, server: ApiServer) -> None:
     old = version == OLDEST
-    await server.client.apply(ingress("networking.k8s.io/v1beta1" if old else "networking.k8s.io/v1"))
-    gone = metrics.DeprecatedApi("networking.k8s.io", "v1beta1", "ingresses", "1.22")
+    gone = metrics.DeprecatedApi("flowcontrol.apiserver.k8s.io", "v1beta3", "flowschemas", "1.32")
+    await server.client.apply(flow_schema(gone.api_version if old else "flowcontrol.apiserver.k8s.io/v1"))
     assert (gone in metrics.deprecated(await server.client.metrics())) is old
-    kept = {api: await apis.objects_using(server.client, api) for api in apis.REMOVED if api.kind == "Ingress"}
-    assert {api.api_version for api, names in kept.items() if names} == ({gone.api_version} if old else set())
-
-
-async def test_built_in_objects_are_not_reported(version: str, server: ApiServer) -> None:
-    """The built-in objects of a new cluster are never reported, for any version."""
-    found = [
-        name for api in apis.REMOVED if api.kind != "Ingress" for name in await apis.objects_using(server.client, api)
-    ]
-    assert found == []
+    found = [name for api in apis.REMOVED for name in await apis.objects_using(server.client, api)]
+    assert found == [OWN] * old, "the built-in objects are never reported"
 
 
 async def test_deployment_without_pods_is_underreplicated(server: ApiServer) -> None:

@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.lab.artifacts import PACKAGED, fetch_binaries, minor
+from tests.lab.artifacts import OLDEST, PACKAGED, fetch_binaries, minor
 
 TARGET = Path(__file__).parents[2] / "proto/kubefort/config/known_flags.py"
 COMPONENTS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet")
@@ -48,12 +48,13 @@ def help_of(version: str, component: str) -> str:
 
 def main() -> None:
     seen: dict[tuple[str, str], tuple[str, int, int]] = {}
-    previous = 19
+    previous = minor(OLDEST) - 1
     for version in PACKAGED:
         for component in (*COMPONENTS, *(("etcd",) if version == PACKAGED[-1] else ())):
             for owner, name, kind in listed(component, help_of(version, component)):
                 # A name may be from any version after the previous packaged one. etcd has its own versions.
-                earlier, first, _ = seen.get((owner, name), (kind, 20 if owner == "etcd" else previous + 1, 0))
+                since = minor(OLDEST) if owner == "etcd" else previous + 1
+                earlier, first, _ = seen.get((owner, name), (kind, since, 0))
                 seen[owner, name] = (kind if kind == earlier else "text", first, minor(version))
         previous = minor(version)
     groups: dict[str, list[str]] = {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kubefort.kubeadm.addresses import API_PORT, host_port
-from kubefort.kubeadm.flags import default_flags
+from kubefort.kubeadm.flags import API_SERVER_SHUTDOWN, default_flags
 from kubefort.kubeadm.names import REQUESTS
 from kubefort.model.cluster import arguments
 from kubefort.system.paths import PKI
@@ -14,14 +14,9 @@ from kubefort_agent.components.component import Component, Context, HttpCheck, M
 
 def component(context: Context) -> Component:
     """Build the host's API server."""
-    cluster, node, table = context.spec.cluster, context.spec.node, context.rules
-    flags = {
-        **default_flags("kube-apiserver", cluster, node.name, node.address),
-        **dict(table.apiserver_shutdown),
-    }
+    cluster, node = context.spec.cluster, context.spec.node
+    flags = default_flags("kube-apiserver", cluster, node.name, node.address) | API_SERVER_SHUTDOWN
     mounts = (Mount("k8s-certs", str(PKI), str(PKI)), *ca_mounts(context))
-    if table.apiserver_insecure_port:
-        flags["insecure-port"] = "0"
     if cluster.kubelet_serving_certificates == "verified":
         flags["kubelet-certificate-authority"] = f"{PKI}/ca.crt"
     return Component(

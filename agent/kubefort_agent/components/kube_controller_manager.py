@@ -25,8 +25,6 @@ def component(context: Context) -> Component:
     if "kubernetes" in context.spec.rotating_keys and flags["cluster-signing-cert-file"]:
         flags["cluster-signing-cert-file"] = str(KUBERNETES / SIGNING)
     host, port = health_listener("kube-controller-manager", cluster, node.address)
-    if table.scheduler_port:
-        flags["port"] = "0"
     mounts = [
         Mount("k8s-certs", str(PKI), str(PKI)),
         Mount("kubeconfig", KUBECONFIG, KUBECONFIG, kind="FileOrCreate"),

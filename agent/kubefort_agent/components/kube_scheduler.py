@@ -18,8 +18,6 @@ def component(context: Context) -> Component:
     cluster, node, table = context.spec.cluster, context.spec.node, context.rules
     flags = default_flags("kube-scheduler", cluster, node.name, node.address)
     host, port = health_listener("kube-scheduler", cluster, node.address)
-    if table.scheduler_port:
-        flags["port"] = "0"
     return Component(
         name="kube-scheduler",
         title="Kubernetes scheduler",

@@ -20,6 +20,7 @@ from kubefort.kubeadm.addresses import endpoint, local_api, node_api
 from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, certificate
 from kubefort.model.cluster import FlagValue, Taint, arguments
 from kubefort.model.spec import NodeSpec
+from kubefort.model.versions import ROLE_KEY
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
 from kubefort_agent.components.component import Context
@@ -101,8 +102,6 @@ def flags(context: Context) -> dict[str, FlagValue]:
     result = {"hostname-override": node.name, "node-ip": ",".join(filter(None, (node.address, node.second_address)))}
     if not table.runtime_endpoint_in_config:
         result["container-runtime-endpoint"] = runtime_endpoint(context)
-    if table.container_runtime_flag:
-        result["container-runtime"] = "remote"
     if table.pod_infra_image_flag:
         result["pod-infra-container-image"] = context.image("pause")
     taints = _taints(context)
@@ -114,8 +113,8 @@ def flags(context: Context) -> dict[str, FlagValue]:
 def _taints(context: Context) -> tuple[Taint, ...]:
     """Return the taints to register with, so that no pod is scheduled before the coordinator sets them."""
     is_reserved = context.spec.is_control_plane and not context.spec.cluster.control_plane_workloads
-    roles = context.rules.control_plane_taints if is_reserved else ()
-    return (*(Taint(key, "NoSchedule") for key in roles), *context.spec.node.taints)
+    role = (Taint(ROLE_KEY, "NoSchedule"),) if is_reserved else ()
+    return (*role, *context.spec.node.taints)
 
 
 def api_server(context: Context) -> str:

@@ -67,19 +67,17 @@ def manifest(component: Component, context: Context) -> dict[str, object]:
         annotations[RESTARTED_AT] = component.restarted
     if annotations:
         metadata["annotations"] = annotations
+    security: dict[str, object] = {"seccompProfile": {"type": "RuntimeDefault"}}
+    if context.facts.selinux:  # the default type, container_t, cannot read the host's keys or write etcd's data
+        security["seLinuxOptions"] = {"type": "spc_t"}
     spec: dict[str, object] = {
         "containers": [_container(component, mounts, named_port=table.named_probe_ports)],
         "hostNetwork": True,
+        "priority": PRIORITY,
         "priorityClassName": "system-node-critical",
+        "securityContext": security,
         "volumes": [_volume(mount) for mount in mounts],
     }
-    if table.explicit_priority:
-        spec["priority"] = PRIORITY
-    security: dict[str, object] = {"seccompProfile": {"type": "RuntimeDefault"}} if table.seccomp_profile else {}
-    if context.facts.selinux:  # the default type, container_t, cannot read the host's keys or write etcd's data
-        security["seLinuxOptions"] = {"type": "spc_t"}
-    if security:
-        spec["securityContext"] = security
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
     return merge(pod, component.patch)
 

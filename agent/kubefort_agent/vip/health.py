@@ -285,7 +285,7 @@ def interpret_response(code: int, body: str) -> Result:
     failed = _FAILED_CHECK.findall(body)
     if failed:
         conclusive = any(name.startswith(_STOPPING_OR_STARTING) for name in failed)
-        # Since Kubernetes 1.25 there are two checks of etcd. If etcd is only slow, one of them often passes.
+        # There are two checks of etcd. If etcd is only slow, one of them often passes.
         serving = "[+]etcd" in body
         return Result("http", f"HTTP {code}, failed checks: {', '.join(failed[:5])}", conclusive, serving)
     hint = " (anonymous requests are not allowed)" if code in (401, 403) else ""

@@ -1,4 +1,4 @@
-"""Convert the nodes and configuration (v1beta2 to v1beta4) of a kubeadm cluster to cluster.yaml. Does no I/O."""
+"""Convert the nodes and configuration (v1beta3 or v1beta4) of a kubeadm cluster to cluster.yaml. Does no I/O."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, CAName, Cluster, ProvidedCA
 from kubefort.model.document import Object
 from kubefort.model.spec import Node
-from kubefort.model.versions import ROLE_KEYS, parse, rules
+from kubefort.model.versions import FORMER_ROLE_KEY, OLDEST, ROLE_KEY, not_supported, parse
 
 from kfctl.actions import adopt_fields
 from kfctl.actions.adopt_fields import Loss
@@ -68,7 +68,7 @@ class KubeadmState:
 
     @property
     def kubelet(self) -> Object:
-        return self.document(rules(parse(self.cluster["kubernetesVersion"])).kubelet_config_map, "kubelet")
+        return self.document("kubelet-config", "kubelet")
 
     @property
     def endpoints(self) -> dict[str, str]:
@@ -89,6 +89,12 @@ class KubeadmState:
 
 def cluster_file(found: KubeadmState) -> Object:
     """Return the content of cluster.yaml. Raises Refused with a list of everything that prevents adoption."""
+    if too_old := [*_too_old(found)]:  # first, because the other checks know only the supported versions
+        raise Refused(
+            "\n".join((f"cannot adopt the cluster: Kubefort supports Kubernetes v1.{OLDEST} and newer", *too_old)),
+            f"nothing was changed; upgrade the control plane and every kubelet to v1.{OLDEST} or newer with kubeadm "
+            "first (start with `kubeadm upgrade plan`), then re-run `kfctl adopt`",
+        )
     if blockers := [*_blockers(found)]:
         raise Refused("\n".join(blockers), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
     config = found.cluster
@@ -142,6 +148,18 @@ def _sans(found: KubeadmState, cluster: Cluster, prefix: str, configured: Sequen
         if own is not None and name.startswith(prefix):
             others |= {*served} - {*map(str.lower, own.dns_names), *own.ip_addresses}
     return [*names.values(), *sorted(others)]
+
+
+def _too_old(found: KubeadmState) -> Iterator[str]:
+    """Describe the control plane and each kubelet, if its version is older than Kubefort supports."""
+    # After `kubeadm upgrade apply`, the ConfigMap has the new version while the other hosts still run the old one.
+    running = (tag for name, tag in images(found) if name in _SECTIONS)
+    for version in sorted({found.cluster["kubernetesVersion"], *running}):
+        if not_supported(version):
+            yield f"the control plane runs {version}"
+    for node in found.nodes:
+        if not_supported(version := node["status"]["nodeInfo"]["kubeletVersion"]):
+            yield f"{node['metadata']['name']} runs kubelet {version}"
 
 
 def _blockers(found: KubeadmState) -> Iterator[str]:
@@ -268,11 +286,12 @@ def _host(found: KubeadmState, node: Object) -> Object:
 
 def _is_plane(found: KubeadmState, node: Object) -> bool:
     name, labels = node["metadata"]["name"], node["metadata"].get("labels") or {}
-    return name in found.endpoints or "node-role.kubernetes.io/control-plane" in labels
+    return name in found.endpoints or ROLE_KEY in labels
 
 
 def _is_reserved(node: Object) -> bool:
-    return any(taint["key"] in ROLE_KEYS for taint in (node.get("spec") or {}).get("taints") or ())
+    taints = (node.get("spec") or {}).get("taints") or ()
+    return any(taint["key"] in (ROLE_KEY, FORMER_ROLE_KEY) for taint in taints)
 
 
 def _cas(found: KubeadmState) -> Object:

@@ -1,4 +1,4 @@
-"""What adoption does with each field of kubeadm's ClusterConfiguration (v1beta2 to v1beta4). Does no I/O."""
+"""What adoption does with each field of kubeadm's ClusterConfiguration (v1beta3 and v1beta4). Does no I/O."""
 
 from __future__ import annotations
 
@@ -21,17 +21,18 @@ _FIELDS = {
     "apiServer": f"{_COMPONENT} certSANs timeoutForControlPlane",
     "controllerManager": _COMPONENT,
     "scheduler": _COMPONENT,
-    "dns": "disabled imageRepository imageTag type",
+    "dns": "disabled imageRepository imageTag",
     "proxy": "disabled",
     "networking": "dnsDomain podSubnet serviceSubnet",
     "etcd": "external local",
     "etcd.local": "dataDir extraArgs extraEnvs imageRepository imageTag peerCertSANs serverCertSANs",
     "etcd.external": "caFile certFile endpoints keyFile",
     # Except for PublicKeysECDSA, these change only how kubeadm works, or add flags that are read from the pods.
-    "featureGates": """ControlPlaneKubeletLocalMode EtcdLearnerMode IPv6DualStack NodeLocalCRISocket PublicKeysECDSA
-        UnversionedKubeletConfigMap UpgradeAddonsBeforeControlPlane WaitForAllControlPlaneComponents""",
+    "featureGates": """ControlPlaneKubeletLocalMode EtcdLearnerMode NodeLocalCRISocket PublicKeysECDSA
+        UpgradeAddonsBeforeControlPlane WaitForAllControlPlaneComponents""",
 }
 REGISTRIES = ("registry.k8s.io", "k8s.gcr.io")
+"""The official registries. A cluster that kubeadm created before 1.25 can still name the second."""
 _SECONDS = {"h": 3600, "m": 60, "s": 1}
 _YEAR_S = 8760 * 3600
 
@@ -69,8 +70,6 @@ def blockers(config: Object) -> Iterator[str]:
         if (actual := lookup(config, path)) and Path(actual) != expected:
             where = "there on each control-plane host, then update kubeadm-config and the static pods"
             yield f"{path} is {actual} (expected {expected}): {how} {where}"
-    if (kind := lookup(config, "dns.type") or "CoreDNS") != "CoreDNS":
-        yield f"dns.type is {kind} (expected CoreDNS): migrate to CoreDNS with kubeadm first"
 
 
 def losses(config: Object) -> Iterator[Loss]:

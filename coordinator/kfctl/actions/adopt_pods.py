@@ -15,6 +15,7 @@ from typing import Any
 from kubefort.config.volumes import default_volumes
 from kubefort.kubeadm.flags import (
     ANY_ADDRESS,
+    API_SERVER_SHUTDOWN,
     HOST_ADDRESS,
     LISTEN_FLAGS,
     LOOPBACKS,
@@ -25,7 +26,7 @@ from kubefort.kubeadm.flags import (
 from kubefort.kubeadm.names import PORTS, REQUESTS
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.document import Object
-from kubefort.model.versions import NEWEST, Rules, Version, parse, rules
+from kubefort.model.versions import NEWEST, OLDEST, Rules, Version, parse, rules
 
 from kfctl.actions.adopt_fields import Loss
 
@@ -44,6 +45,8 @@ _DANGEROUS = {
     ("etcd", "extraArgs", "initial-advertise-peer-urls"): "move the member to its node's address and port 2380",
     ("kube-apiserver", "extraArgs", "secure-port"): "move the API server to port 6443",
 }
+_FORMER_ETCD = Rules(OLDEST, beyond_table=False, etcd_liveness_path="/health", etcd_startup_path="/health")
+"""etcd's probes before 1.25. They stay in a cluster that was upgraded with `kubeadm upgrade --etcd-upgrade=false`."""
 _SPEC_DEFAULTS = {
     "dnsPolicy": "ClusterFirst",
     "enableServiceLinks": True,
@@ -183,10 +186,10 @@ def _on_host(
 
 def _added_by_agent(flag: str, value: object) -> bool:
     """Return whether the agent sets this flag by itself, in the versions and states that need it."""
-    tables = [rules(Version(minor, 99)) for minor in range(20, NEWEST + 1)]
-    by_version = [each for table in tables for each in (*table.etcd_flags, *table.apiserver_shutdown)]
+    tables = [rules(Version(minor, 99)) for minor in range(OLDEST, NEWEST + 1)]
+    by_version = [each for table in tables for each in table.etcd_flags]
     always = flag in ("initial-cluster", "initial-cluster-state")
-    return always or (flag, value) in (*by_version, ("port", "0"), ("insecure-port", "0"))
+    return always or (flag, value) in (*by_version, *API_SERVER_SHUTDOWN.items())
 
 
 def _configured(name: str, section: Object) -> Settings:
@@ -276,13 +279,14 @@ def _is_reserved(key: str) -> bool:
 
 
 def _resources(name: str, resources: Object) -> Object:
-    usual = REQUESTS[name] | {"ephemeral-storage": "100Mi"}
+    usual = REQUESTS[name] | {"ephemeral-storage": "100Mi"}  # in an etcd manifest from kubeadm 1.20
     return _set(resources | {"requests": _changed(resources.get("requests") or {}, usual)})
 
 
 def _probes(name: str, container: Object, table: Rules, address: str) -> Iterator[tuple[str, object]]:
     # A path of an older version is no edit: kubeadm's patch versions and its etcd decide when it changes.
-    usual = [_probe_paths(name, each) for each in (table, *(rules(Version(n, 0)) for n in range(20, table.minor + 1)))]
+    older = (rules(Version(minor, 0)) for minor in range(OLDEST, table.minor + 1))
+    usual = [_probe_paths(name, each) for each in (table, *older, _FORMER_ETCD)]
     liveness = (container.get("livenessProbe") or {}).get("httpGet", {}).get("path")
     for kind, timing in _PROBES.items():
         if not (probe := container.get(kind)):

@@ -42,8 +42,8 @@ KUBERNETES = (
     *("kubeadm", "kubelet", "kubectl"),
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"),  # for hosts that run them as units
 )
-REGISTRIES = ("registry.k8s.io", "k8s.gcr.io")
-"""The registries of the Kubernetes images. kubeadm names the second one before 1.25."""
+REGISTRY = "registry.k8s.io"
+"""The registry that kubeadm names for the Kubernetes images."""
 WORK = ".downloads"
 """The directory of an unfinished bundle that holds the release archives, so that a second run finds them."""
 
@@ -336,7 +336,7 @@ class _Bundle:
     def image(self, reference: Reference, name: str) -> BundleArtifact:
         path = self.directory / "images" / f"{name}.tar"
         path.parent.mkdir(exist_ok=True)
-        known = {"docker.io": HUB, **dict.fromkeys(REGISTRIES, self.sources.registry), **dict(self.sources.mirrors)}
+        known = {"docker.io": HUB, REGISTRY: self.sources.registry, **dict(self.sources.mirrors)}
         self.note(f"pulling {reference}")
         Registry(known.get(reference.host, f"https://{reference.host}")).pull(reference, path, self.architecture)
         return self._artifact("image", name, path, ref=str(reference))

@@ -191,10 +191,7 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
         message = f"breaks CIS check {check.id} of {check.component}: {check.requirement.replace('`', '')}"
         yield Problem(path, message, "warning")
     extra, path = cluster.component(_API).extra_args, f"components.{_API}.extraArgs"
-    if not hardening.has_pod_security(cluster):
-        since = f"1.{hardening.POD_SECURITY_SINCE}"
-        yield Problem("profile", f"privileged pods are allowed until you upgrade to Kubernetes {since}", "warning")
-    elif "PodSecurity" in flags.items(extra.get("disable-admission-plugins")):
+    if "PodSecurity" in flags.items(extra.get("disable-admission-plugins")):
         yield Problem(f"{path}.disable-admission-plugins", "turns off the profile's Pod Security admission", "warning")
     elif "admission-control-config-file" in extra:
         message = "replaces the profile's Pod Security defaults; configure the PodSecurity plugin in this file"

@@ -177,7 +177,7 @@ def _dropped(name: str, extra: Flags, defaults: Mapping[str, str]) -> Iterator[F
     for (component, flag), (usual, effect) in _LISTED.items():
         if component == name and (given := items(extra.get(flag))):
             named = {each.lstrip("-").partition("=")[0] for each in (*given, *disabled)}
-            named |= {each.removesuffix("-controller").replace("-", "") for each in named}  # their names since 1.28
+            named |= {each.removesuffix("-controller").replace("-", "") for each in named}  # each has two names
             if lost := ",".join(each for each in items(usual) if each not in named):
                 yield flag, f"replaces the default, so {effect}; add {lost} to the list"
     signers = {f"cluster-signing-{each}-cert-file" for each in _SIGNERS}

@@ -1,7 +1,8 @@
 """The fields of KubeletConfiguration and KubeProxyConfiguration, and a check of their names and types.
 
 Both components only log a field that they do not know, so a typo would silently have no effect. The tables list the
-fields of the released binaries from 1.20 to 1.34; later fields are from the API reference.
+fields of the released binaries up to 1.34; later fields are from the API reference. The few that went before 1.29
+stay, because the configuration of an adopted cluster can still have them.
 """
 
 from __future__ import annotations
@@ -23,75 +24,73 @@ Table = Mapping[str, str]
 KUBELET: Table = {
     "bool": (
         "authentication.anonymous.enabled authentication.webhook.enabled cgroupsPerQOS cpuCFSQuota "
-        "enableContentionProfiling enableControllerAttachDetach enableDebugFlagsHandler:21 enableDebuggingHandlers "
-        "enableProfilingHandler:21 enableServer enableSystemLogHandler enableSystemLogQuery:26 failCgroupV1:31 "
-        "failSwapOn featureGates.* kernelMemcgNotification localStorageCapacityIsolation:25 logging.sanitization "
-        "makeIPTablesUtilChains mergeDefaultEvictionSettings:33 protectKernelDefaults registerNode:23 "
-        "rotateCertificates runOnce seccompDefault:22 serializeImagePulls serverTLSBootstrap singleProcessOOMKill:32"
+        "enableContentionProfiling enableControllerAttachDetach enableDebugFlagsHandler enableDebuggingHandlers "
+        "enableProfilingHandler enableServer enableSystemLogHandler enableSystemLogQuery failCgroupV1:31 "
+        "failSwapOn featureGates.* kernelMemcgNotification localStorageCapacityIsolation logging.sanitization "
+        "makeIPTablesUtilChains mergeDefaultEvictionSettings:33 protectKernelDefaults registerNode "
+        "rotateCertificates runOnce seccompDefault serializeImagePulls serverTLSBootstrap singleProcessOOMKill:32"
     ),
     "int": (
         "containerLogMaxFiles containerLogMaxWorkers:30 eventBurst eventRecordQPS evictionMaxPodGracePeriod "
         "healthzPort imageGCHighThresholdPercent imageGCLowThresholdPercent iptablesDropBit iptablesMasqueradeBit "
-        "kubeAPIBurst kubeAPIQPS logging.verbosity:23 logging.vmodule.[].verbosity:23 maxOpenFiles "
-        "maxParallelImagePulls:26 maxPods nodeLeaseDurationSeconds nodeStatusMaxImages oomScoreAdj podPidsLimit "
-        "podsPerCore port readOnlyPort registryBurst registryPullQPS reservedMemory.[].numaNode:21 "
-        "shutdownGracePeriodByPodPriority.[].priority:23 "
-        "shutdownGracePeriodByPodPriority.[].shutdownGracePeriodSeconds:23 tracing.samplingRatePerMillion:25 "
+        "kubeAPIBurst kubeAPIQPS logging.verbosity logging.vmodule.[].verbosity maxOpenFiles "
+        "maxParallelImagePulls maxPods nodeLeaseDurationSeconds nodeStatusMaxImages oomScoreAdj podPidsLimit "
+        "podsPerCore port readOnlyPort registryBurst registryPullQPS reservedMemory.[].numaNode "
+        "shutdownGracePeriodByPodPriority.[].priority "
+        "shutdownGracePeriodByPodPriority.[].shutdownGracePeriodSeconds tracing.samplingRatePerMillion "
         "userNamespaces.idsPerPod:33"
     ),
-    "float": ("memoryThrottlingFactor:22"),
+    "float": ("memoryThrottlingFactor"),
     "duration": (
         "authentication.webhook.cacheTTL authorization.webhook.cacheAuthorizedTTL "
         "authorization.webhook.cacheUnauthorizedTTL containerLogMonitorInterval:30 cpuCFSQuotaPeriod "
         "cpuManagerReconcilePeriod crashLoopBackOff.maxContainerRestartPeriod:32 evictionPressureTransitionPeriod "
-        "fileCheckFrequency httpCheckFrequency imageMaximumGCAge:26 imageMinimumGCAge nodeStatusReportFrequency "
+        "fileCheckFrequency httpCheckFrequency imageMaximumGCAge imageMinimumGCAge nodeStatusReportFrequency "
         "nodeStatusUpdateFrequency runtimeRequestTimeout shutdownGracePeriod shutdownGracePeriodCriticalPods "
         "streamingConnectionIdleTimeout syncFrequency volumeStatsAggPeriod"
     ),
     "str": (
         "address allowedUnsafeSysctls.[] apiVersion authentication.x509.clientCAFile authorization.mode cgroupDriver "
         "cgroupRoot clusterDNS.[] clusterDomain configMapAndSecretChangeDetectionStrategy containerLogMaxSize "
-        "containerRuntimeEndpoint:26 contentType cpuManagerPolicy cpuManagerPolicyOptions.*:22 "
+        "containerRuntimeEndpoint contentType cpuManagerPolicy cpuManagerPolicyOptions.* "
         "enforceNodeAllocatable.[] evictionHard.* evictionMinimumReclaim.* evictionSoft.* evictionSoftGracePeriod.* "
-        "hairpinMode healthzBindAddress imagePullCredentialsVerificationPolicy:33 imageServiceEndpoint:26 kind "
-        "kubeReserved.* kubeReservedCgroup kubeletCgroups logging.format logging.vmodule.[].filePattern:23 "
-        "memoryManagerPolicy:21 memoryReservationPolicy:36 memorySwap.swapBehavior:22 podCIDR podLogsDir:30 "
-        "preloadedImagesVerificationAllowlist.[]:33 providerID qosReserved.* registerWithTaints.[].effect:23 "
-        "registerWithTaints.[].key:23 registerWithTaints.[].value:23 reservedSystemCPUs resolvConf "
+        "hairpinMode healthzBindAddress imagePullCredentialsVerificationPolicy:33 imageServiceEndpoint kind "
+        "kubeReserved.* kubeReservedCgroup kubeletCgroups logging.format logging.vmodule.[].filePattern "
+        "memoryManagerPolicy memoryReservationPolicy:36 memorySwap.swapBehavior podCIDR podLogsDir:30 "
+        "preloadedImagesVerificationAllowlist.[]:33 providerID qosReserved.* registerWithTaints.[].effect "
+        "registerWithTaints.[].key registerWithTaints.[].value reservedSystemCPUs resolvConf "
         "showHiddenMetricsForVersion staticPodPath staticPodURL staticPodURLHeader.*.[] systemCgroups "
         "systemReserved.* systemReservedCgroup tlsCertFile tlsCipherSuites.[] tlsMinVersion tlsPrivateKeyFile "
-        "topologyManagerPolicy topologyManagerPolicyOptions.*:26 topologyManagerScope tracing.endpoint:25 "
+        "topologyManagerPolicy topologyManagerPolicyOptions.* topologyManagerScope tracing.endpoint "
         "volumePluginDir"
     ),
-    "any": (
-        "logging.flushFrequency:23 logging.options:23 registerWithTaints.[].timeAdded:23 reservedMemory.[].limits.*:21"
-    ),
+    "any": ("logging.flushFrequency logging.options registerWithTaints.[].timeAdded reservedMemory.[].limits.*"),
 }
 
 KUBE_PROXY: Table = {
     "bool": (
-        "bindAddressHardFail conntrack.tcpBeLiberal:26 enableProfiling featureGates.* iptables.localhostNodePorts:26 "
-        "iptables.masqueradeAll ipvs.strictARP nftables.masqueradeAll:26 windowsRunAsService:31"
+        "bindAddressHardFail conntrack.tcpBeLiberal enableProfiling featureGates.* iptables.localhostNodePorts "
+        "iptables.masqueradeAll ipvs.strictARP nftables.masqueradeAll windowsRunAsService:31"
     ),
     "int": (
-        "clientConnection.burst conntrack.maxPerCore conntrack.min iptables.masqueradeBit logging.verbosity:26 "
-        "logging.vmodule.[].verbosity:26 nftables.masqueradeBit:26 oomScoreAdj"
+        "clientConnection.burst conntrack.maxPerCore conntrack.min iptables.masqueradeBit logging.verbosity "
+        "logging.vmodule.[].verbosity nftables.masqueradeBit oomScoreAdj"
     ),
     "float": ("clientConnection.qps"),
     "duration": (
-        "configSyncPeriod conntrack.tcpCloseWaitTimeout conntrack.tcpEstablishedTimeout conntrack.udpStreamTimeout:26 "
-        "conntrack.udpTimeout:26 iptables.minSyncPeriod iptables.syncPeriod ipvs.minSyncPeriod ipvs.syncPeriod "
-        "ipvs.tcpFinTimeout ipvs.tcpTimeout ipvs.udpTimeout nftables.minSyncPeriod:26 nftables.syncPeriod:26 "
+        "configSyncPeriod conntrack.tcpCloseWaitTimeout conntrack.tcpEstablishedTimeout conntrack.udpStreamTimeout "
+        "conntrack.udpTimeout iptables.minSyncPeriod iptables.syncPeriod ipvs.minSyncPeriod ipvs.syncPeriod "
+        "ipvs.tcpFinTimeout ipvs.tcpTimeout ipvs.udpTimeout nftables.minSyncPeriod nftables.syncPeriod "
         "udpIdleTimeout"
     ),
     "str": (
         "apiVersion bindAddress clientConnection.acceptContentTypes clientConnection.contentType "
-        "clientConnection.kubeconfig clusterCIDR detectLocal.bridgeInterface:24 detectLocal.interfaceNamePrefix:24 "
+        "clientConnection.kubeconfig clusterCIDR detectLocal.bridgeInterface detectLocal.interfaceNamePrefix "
         "detectLocalMode healthzBindAddress hostnameOverride ipvs.excludeCIDRs.[] ipvs.scheduler kind "
-        "logging.format:26 logging.vmodule.[].filePattern:26 metricsBindAddress mode nodePortAddresses.[] portRange "
+        "logging.format logging.vmodule.[].filePattern metricsBindAddress mode nodePortAddresses.[] portRange "
         "showHiddenMetricsForVersion"
     ),
-    "any": ("logging.flushFrequency:26 logging.options:26 winkernel"),
+    "any": ("logging.flushFrequency logging.options winkernel"),
 }
 
 _TYPES: dict[str, tuple[str, Callable[[object], bool]]] = {

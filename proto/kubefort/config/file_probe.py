@@ -18,13 +18,10 @@ from kubefort.errors import KubefortError
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object, encode
 from kubefort.model.text import abridged, quoted
-from kubefort.model.versions import parse
 from kubefort.system.process import Output, run
 
 SCHEDULER = "kube-scheduler"
 TIMEOUT_S = 20.0
-_WITHOUT_PORT = 23
-"""Before this minor, a scheduler with --config listens on port 10251 first, even with --port=0."""
 
 
 def of_scheduler(cluster: Cluster, stored: Callable[[str], bytes]) -> str:
@@ -37,7 +34,7 @@ def of_scheduler(cluster: Cluster, stored: Callable[[str], bytes]) -> str:
     volumes = (each for each in settings.extra_volumes if given.is_relative_to(each.mount_path))
     paths = (*(each.host_path / given.relative_to(each.mount_path) for each in volumes), given)
     file = next((each for path in paths for each in cluster.files if each.path == str(path)), None)
-    if file is None or b'"image":' in encode(settings.patch) or parse(cluster.kubernetes_version).minor < _WITHOUT_PORT:
+    if file is None or b'"image":' in encode(settings.patch):
         return ""
     try:
         found = kubectl_yaml.documents(stored(file.source).decode() if file.source else file.content or "")

@@ -1,6 +1,6 @@
 """Check the names and values of the operator's flags against those that the components accept.
 
-A table lists what `--help` prints in each version up to NEWEST. It lacks hidden flags and newer versions, so the
+A table lists what `--help` prints from OLDEST to NEWEST. It lacks hidden flags and newer versions, so the
 component's binary, if there is one, has the last word on a name that the table does not confirm.
 """
 
@@ -23,7 +23,7 @@ from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings, arguments, flag_values
 from kubefort.model.removed_flags import REMOVED_FLAGS, REMOVED_VALUES
-from kubefort.model.versions import parse
+from kubefort.model.versions import OLDEST, parse
 from kubefort.system.process import CommandFailed, run
 
 _BOOLEAN = r"[01tTfF]|true|True|TRUE|false|False|FALSE"
@@ -135,7 +135,7 @@ def _judge(component: str, flag: str, item: str, minor: int | None) -> Doubt | N
         return doubt(f"{what} is not available in this version", likely=True)
     if entry is None:
         near = "".join(f"; did you mean {each}?" for each in difflib.get_close_matches(name, table, 1, 0.8))
-        return doubt(f"{component} does not list {what} in any version up to 1.{NEWEST}{near}")
+        return doubt(f"{component} does not list {what} in any version from 1.{OLDEST} to 1.{NEWEST}{near}")
     if minor is not None and minor < entry.first:
         return doubt(f"{what} needs Kubernetes 1.{entry.first} or newer")
     if minor is None or entry.last >= min(minor, NEWEST):

@@ -6,22 +6,18 @@ Each line has a component (or a flag that takes a list), a type, the first and l
 NEWEST = 34
 
 TABLE = """\
-admission-plugins text 20 20 DenyEscalatingExec DenyExecOnPrivileged
-admission-plugins text 20 24 PodSecurityPolicy
-admission-plugins text 20 29 SecurityContextDeny
-admission-plugins text 20 30 PersistentVolumeLabel
-admission-plugins text 20 34 AlwaysAdmit AlwaysDeny AlwaysPullImages CertificateApproval CertificateSigning
- CertificateSubjectRestriction DefaultIngressClass DefaultStorageClass DefaultTolerationSeconds EventRateLimit
- ExtendedResourceToleration ImagePolicyWebhook LimitPodHardAntiAffinityTopology LimitRanger MutatingAdmissionWebhook
- NamespaceAutoProvision NamespaceExists NamespaceLifecycle NodeRestriction OwnerReferencesPermissionEnforcement
- PersistentVolumeClaimResize PodNodeSelector PodTolerationRestriction Priority ResourceQuota RuntimeClass ServiceAccount
- StorageObjectInUseProtection TaintNodesByCondition ValidatingAdmissionWebhook
-admission-plugins text 21 34 DenyServiceExternalIPs
-admission-plugins text 22 34 PodSecurity
-admission-plugins text 26 34 ClusterTrustBundleAttest ValidatingAdmissionPolicy
+admission-plugins text 29 29 SecurityContextDeny
+admission-plugins text 29 30 PersistentVolumeLabel
+admission-plugins text 29 34 AlwaysAdmit AlwaysDeny AlwaysPullImages CertificateApproval CertificateSigning
+ CertificateSubjectRestriction ClusterTrustBundleAttest DefaultIngressClass DefaultStorageClass DefaultTolerationSeconds
+ DenyServiceExternalIPs EventRateLimit ExtendedResourceToleration ImagePolicyWebhook LimitPodHardAntiAffinityTopology
+ LimitRanger MutatingAdmissionWebhook NamespaceAutoProvision NamespaceExists NamespaceLifecycle NodeRestriction
+ OwnerReferencesPermissionEnforcement PersistentVolumeClaimResize PodNodeSelector PodSecurity PodTolerationRestriction
+ Priority ResourceQuota RuntimeClass ServiceAccount StorageObjectInUseProtection TaintNodesByCondition
+ ValidatingAdmissionPolicy ValidatingAdmissionWebhook
 admission-plugins text 32 34 MutatingAdmissionPolicy
 admission-plugins text 33 34 PodTopologyLabels
-etcd text 20 34 advertise-client-urls auth-token auth-token-ttl auto-compaction-mode auto-compaction-retention auto-tls
+etcd text 29 34 advertise-client-urls auth-token auth-token-ttl auto-compaction-mode auto-compaction-retention auto-tls
  backend-batch-interval backend-batch-limit backend-bbolt-freelist-type bcrypt-cost cert-file cipher-suites
  client-cert-allowed-hostname client-cert-auth client-cert-file client-crl-file client-key-file cors data-dir discovery
  discovery-fallback discovery-proxy discovery-srv discovery-srv-name election-timeout enable-grpc-gateway
@@ -43,90 +39,36 @@ etcd text 20 34 advertise-client-urls auth-token auth-token-ttl auto-compaction-
  proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval proxy-write-timeout quota-backend-bytes
  raft-read-timeout raft-write-timeout self-signed-cert-validity snapshot-count socket-reuse-address socket-reuse-port
  strict-reconfig-check tls-max-version tls-min-version trusted-ca-file unsafe-no-fsync v2-deprecation wal-dir
-feature-gates text 20 20 AllowInsecureBackendProxy CRIContainerLogRotation CSIMigrationAWSComplete
- CSIMigrationAzureDiskComplete CSIMigrationAzureFileComplete CSIMigrationGCEComplete CSIMigrationOpenStackComplete
- EndpointSlice EndpointSliceNodeName ImmutableEphemeralVolumes LegacyNodeRoleBehavior NodeDisruptionExclusion
- PodDisruptionBudget RootCAConfigMap RunAsGroup ServiceAccountIssuerDiscovery ServiceNodeExclusion Sysctls
-feature-gates text 20 21 BalanceAttachedNodeVolumes BoundServiceAccountTokenVolume CSIMigrationvSphereComplete
- CSIServiceAccountToken CronJobControllerV2 DynamicKubeletConfig EndpointSliceProxying HugePageStorageMediumSize
- ServerSideApply ServiceTopology SetHostnameAsFQDN ValidateProxyRedirects WarningHeaders WindowsEndpointSliceProxying
-feature-gates text 20 22 CSIVolumeFSGroupPolicy ConfigurableFSGroupPolicy GenericEphemeralVolume IPv6DualStack
- TTLAfterFinished
-feature-gates text 20 23 CSIMigrationAzureDisk CSIMigrationOpenStack CSIStorageCapacity DefaultPodTopologySpread
- EfficientWatchResumption ExpandCSIVolumes ExpandInUsePersistentVolumes ExpandPersistentVolumes NonPreemptingPriority
- PodOverhead RemoveSelfLink ServiceLBNodePortControl
-feature-gates text 20 24 CSIInlineVolume CSIMigration CSIMigrationAWS CSIMigrationGCE DisableAcceleratorUsageMetrics
- EphemeralContainers LocalStorageCapacityIsolation
-feature-gates text 20 25 APIListChunking APIPriorityAndFairness CPUManager CSIMigrationAzureFile CSIMigrationvSphere
- DevicePlugins DownwardAPIHugePages EndpointSliceTerminatingCondition ExperimentalHostUserNamespaceDefaulting
- KubeletCredentialProviders KubeletPodResources MixedProtocolLBService RemainingItemCount TopologyManager
-feature-gates text 20 29 HPAContainerMetrics
-feature-gates text 20 30 AppArmor
-feature-gates text 20 31 SizeMemoryBackedVolumes
-feature-gates text 20 32 AnyVolumeDataSource
-feature-gates text 20 33 WinDSR WinOverlay
-feature-gates text 20 34 APIResponseCompression APIServerIdentity AllAlpha AllBeta CustomCPUCFSQuotaPeriod
- GracefulNodeShutdown HPAScaleToZero LocalStorageCapacityIsolationFSQuotaMonitoring ProcMountType QOSReserved
- RotateKubeletServerCertificate StorageVersionAPI StorageVersionHash
-feature-gates text 21 21 NamespaceDefaultLabelName
-feature-gates text 21 22 IngressClassNamespacedParams
-feature-gates text 21 23 ControllerManagerLeaderMigration IndexedJob PodAffinityNamespaceSelector PreferNominatedNode
- ServiceLoadBalancerClass SuspendJob
-feature-gates text 21 24 DaemonSetUpdateSurge NetworkPolicyEndPort
-feature-gates text 21 25 KubeletPodResourcesGetAllocatable ProbeTerminationGracePeriod ServiceInternalTrafficPolicy
-feature-gates text 21 30 InTreePluginAWSUnregister InTreePluginAzureDiskUnregister InTreePluginAzureFileUnregister
- InTreePluginGCEUnregister InTreePluginOpenStackUnregister InTreePluginvSphereUnregister LogarithmicScaleDown
-feature-gates text 21 31 MemoryManager
-feature-gates text 21 32 TopologyAwareHints VolumeCapacityPriority
-feature-gates text 21 34 CSIVolumeHealth PodDeletionCost
-feature-gates text 22 23 CSRDuration
-feature-gates text 22 24 PodSecurity StatefulSetMinReadySeconds
-feature-gates text 22 25 DelegateFSGroupToCSIDriver ExpandedDNSConfig JobTrackingWithFinalizers
- ProxyTerminatingEndpoints ReadWriteOncePod SeccompDefault WindowsHostProcessContainers
-feature-gates text 22 30 DisableCloudProviders
-feature-gates text 22 32 CPUManagerPolicyOptions
-feature-gates text 22 33 APIServerTracing NodeSwap
-feature-gates text 22 34 KubeletInUserNamespace MemoryQoS
-feature-gates text 23 23 csiMigrationRBD
-feature-gates text 23 24 IdentifyPodOS
-feature-gates text 23 25 CustomResourceValidationExpressions GRPCContainerProbe InTreePluginRBDUnregister
- JobMutableNodeSchedulingDirectives JobReadyPods OpenAPIV3 ServerSideFieldValidation
-feature-gates text 23 30 DisableKubeletCloudCredentialProviders
-feature-gates text 23 31 StatefulSetAutoDeletePVC
-feature-gates text 23 32 CSIMigrationPortworx HonorPVReclaimPolicy
-feature-gates text 23 33 RecoverVolumeExpansionFailure
-feature-gates text 23 34 CPUManagerPolicyAlphaOptions CPUManagerPolicyBetaOptions GracefulNodeShutdownBasedOnPodPriority
- InTreePluginPortworxUnregister OpenAPIEnums PodAndContainerStatsFromCRI
-feature-gates text 24 25 CSIMigrationRBD CronJobTimeZone LegacyServiceAccountTokenNoAutoGeneration NetworkPolicyStatus
- NodeOutOfServiceVolumeDetach ServiceIPStaticSubrange
-feature-gates text 24 29 MinDomainsInPodTopologySpread
-feature-gates text 24 34 ContextualLogging MaxUnavailableStatefulSet
-feature-gates text 25 25 CSINodeExpandSecret IPTablesOwnershipCleanup KMSv2 MultiCIDRRangeAllocator
- PodHasNetworkCondition RetroactiveDefaultStorageClass UserNamespacesStatelessPodsSupport
-feature-gates text 25 30 JobPodFailurePolicy PodDisruptionConditions
-feature-gates text 25 32 NodeInclusionPolicyInPodTopologySpread
-feature-gates text 25 33 KubeletTracing
-feature-gates text 25 34 ContainerCheckpoint LoggingAlphaOptions LoggingBetaOptions MatchLabelKeysInPodTopologySpread
- SELinuxMountReadWriteOncePod
-feature-gates text 26 29 AdmissionWebhookMatchConditions AggregatedDiscoveryEndpoint CloudDualStackNodeIPs
- LegacyServiceAccountTokenCleanUp NewVolumeManagerReconstruction PodHostIPs PodSchedulingReadiness SecurityContextDeny
- StableLoadBalancerNodeSet ValidatingAdmissionPolicy ZeroLimitedNominalConcurrencyShares
-feature-gates text 26 30 DevicePluginCDIDevices DisableNodeKubeProxyVersion ElasticIndexedJob
- KubeProxyDrainingTerminatingNodes PDBUnhealthyPodEvictionPolicy PersistentVolumeLastPhaseTransitionTime
- StatefulSetStartOrdinal
-feature-gates text 26 31 ComponentSLIs CronJobsScheduledAnnotation LoadBalancerIPMode PodIndexLabel
- ServiceAccountTokenJTI ServiceAccountTokenNodeBindingValidation ServiceAccountTokenPodNodeInfo
- StructuredAuthorizationConfiguration TopologyManagerPolicyOptions
-feature-gates text 26 32 CRDValidationRatcheting JobBackoffLimitPerIndex MatchLabelKeysInPodAffinity
- MultiCIDRServiceAllocator NFTablesProxyMode SeparateCacheWatchRPC ServiceAccountTokenNodeBinding SidecarContainers
- WatchFromStorageWithoutResourceVersion WindowsHostNetwork
-feature-gates text 26 33 ConsistentListFromCache DynamicResourceAllocation JobPodReplacementPolicy
- KubeletCgroupDriverFromCRI PodLifecycleSleepAction SchedulerQueueingHints SeparateTaintEvictionController
- StructuredAuthenticationConfiguration VolumeAttributesClass
-feature-gates text 26 34 CloudControllerManagerWebhook ClusterTrustBundle ClusterTrustBundleProjection
- CrossNamespaceVolumeDataSource EventedPLEG ImageMaximumGCAge InPlacePodVerticalScaling
- KubeletPodResourcesDynamicResources KubeletPodResourcesGet KubeletSeparateDiskGC NodeLogQuery
- PodReadyToStartContainersCondition RuntimeClassInImageCriApi TopologyManagerPolicyAlphaOptions
+feature-gates text 29 29 AdmissionWebhookMatchConditions AggregatedDiscoveryEndpoint CloudDualStackNodeIPs
+ HPAContainerMetrics LegacyServiceAccountTokenCleanUp MinDomainsInPodTopologySpread NewVolumeManagerReconstruction
+ PodHostIPs PodSchedulingReadiness SecurityContextDeny StableLoadBalancerNodeSet ValidatingAdmissionPolicy
+ ZeroLimitedNominalConcurrencyShares
+feature-gates text 29 30 AppArmor DevicePluginCDIDevices DisableCloudProviders DisableKubeletCloudCredentialProviders
+ DisableNodeKubeProxyVersion ElasticIndexedJob InTreePluginAWSUnregister InTreePluginAzureDiskUnregister
+ InTreePluginAzureFileUnregister InTreePluginGCEUnregister InTreePluginOpenStackUnregister InTreePluginvSphereUnregister
+ JobPodFailurePolicy KubeProxyDrainingTerminatingNodes LogarithmicScaleDown PDBUnhealthyPodEvictionPolicy
+ PersistentVolumeLastPhaseTransitionTime PodDisruptionConditions StatefulSetStartOrdinal
+feature-gates text 29 31 ComponentSLIs CronJobsScheduledAnnotation LoadBalancerIPMode MemoryManager PodIndexLabel
+ ServiceAccountTokenJTI ServiceAccountTokenNodeBindingValidation ServiceAccountTokenPodNodeInfo SizeMemoryBackedVolumes
+ StatefulSetAutoDeletePVC StructuredAuthorizationConfiguration TopologyManagerPolicyOptions
+feature-gates text 29 32 AnyVolumeDataSource CPUManagerPolicyOptions CRDValidationRatcheting CSIMigrationPortworx
+ HonorPVReclaimPolicy JobBackoffLimitPerIndex MatchLabelKeysInPodAffinity MultiCIDRServiceAllocator NFTablesProxyMode
+ NodeInclusionPolicyInPodTopologySpread SeparateCacheWatchRPC ServiceAccountTokenNodeBinding SidecarContainers
+ TopologyAwareHints VolumeCapacityPriority WatchFromStorageWithoutResourceVersion WindowsHostNetwork
+feature-gates text 29 33 APIServerTracing ConsistentListFromCache DynamicResourceAllocation JobPodReplacementPolicy
+ KubeletCgroupDriverFromCRI KubeletTracing NodeSwap PodLifecycleSleepAction RecoverVolumeExpansionFailure
+ SchedulerQueueingHints SeparateTaintEvictionController StructuredAuthenticationConfiguration VolumeAttributesClass
+ WinDSR WinOverlay
+feature-gates text 29 34 APIResponseCompression APIServerIdentity AllAlpha AllBeta CPUManagerPolicyAlphaOptions
+ CPUManagerPolicyBetaOptions CSIVolumeHealth CloudControllerManagerWebhook ClusterTrustBundle
+ ClusterTrustBundleProjection ContainerCheckpoint ContextualLogging CrossNamespaceVolumeDataSource
+ CustomCPUCFSQuotaPeriod EventedPLEG GracefulNodeShutdown GracefulNodeShutdownBasedOnPodPriority HPAScaleToZero
+ ImageMaximumGCAge InPlacePodVerticalScaling InTreePluginPortworxUnregister KubeletInUserNamespace
+ KubeletPodResourcesDynamicResources KubeletPodResourcesGet KubeletSeparateDiskGC
+ LocalStorageCapacityIsolationFSQuotaMonitoring LoggingAlphaOptions LoggingBetaOptions MatchLabelKeysInPodTopologySpread
+ MaxUnavailableStatefulSet MemoryQoS NodeLogQuery OpenAPIEnums PodAndContainerStatsFromCRI PodDeletionCost
+ PodReadyToStartContainersCondition ProcMountType QOSReserved RotateKubeletServerCertificate RuntimeClassInImageCriApi
+ SELinuxMountReadWriteOncePod StorageVersionAPI StorageVersionHash TopologyManagerPolicyAlphaOptions
  TopologyManagerPolicyBetaOptions TranslateStreamCloseWebsocketRequests UnauthenticatedHTTP2DOSMitigation
  UnknownVersionInteroperabilityProxy UserNamespacesPodSecurityStandards UserNamespacesSupport WatchList
 feature-gates text 30 30 AppArmorFields
@@ -163,237 +105,167 @@ feature-gates text 34 34 ClearingNominatedNodeNameAfterBinding ContainerRestartR
  SchedulerAsyncAPICalls SizeBasedListCostEstimate StructuredAuthenticationConfigurationEgressSelector
  TokenRequestServiceAccountUIDValidation
 feature-gates text 35 34 StatefulSetSemanticRevisionComparison
-kube-apiserver bool 20 23 experimental-logging-sanitization
-kube-apiserver bool 20 25 add-dir-header alsologtostderr logtostderr one-output skip-headers skip-log-headers
-kube-apiserver bool 20 34 allow-privileged anonymous-auth audit-log-batch-throttle-enable audit-log-compress
- audit-log-truncate-enabled audit-webhook-batch-throttle-enable audit-webhook-truncate-enabled contention-profiling
- enable-aggregator-routing enable-bootstrap-token-auth enable-garbage-collector enable-priority-and-fairness help
- permit-port-sharing profiling service-account-extend-token-expiration service-account-lookup watch-cache
-kube-apiserver bool 21 34 permit-address-sharing
-kube-apiserver bool 23 34 log-json-split-stream shutdown-send-retry-after
-kube-apiserver bool 25 34 aggregator-reject-forwarding-redirect
-kube-apiserver bool 26 34 encryption-provider-config-automatic-reload
+kube-apiserver bool 29 34 aggregator-reject-forwarding-redirect allow-privileged anonymous-auth
+ audit-log-batch-throttle-enable audit-log-compress audit-log-truncate-enabled audit-webhook-batch-throttle-enable
+ audit-webhook-truncate-enabled contention-profiling enable-aggregator-routing enable-bootstrap-token-auth
+ enable-garbage-collector enable-priority-and-fairness encryption-provider-config-automatic-reload help
+ log-json-split-stream permit-address-sharing permit-port-sharing profiling service-account-extend-token-expiration
+ service-account-lookup shutdown-send-retry-after watch-cache
 kube-apiserver bool 30 34 log-text-split-stream
 kube-apiserver bool 31 34 disable-http2-serving
 kube-apiserver bool 33 34 emulation-forward-compatible enable-logs-handler runtime-config-emulation-forward-compatible
-kube-apiserver duration 20 34 audit-log-batch-max-wait audit-webhook-batch-max-wait audit-webhook-initial-backoff
+kube-apiserver duration 29 34 audit-log-batch-max-wait audit-webhook-batch-max-wait audit-webhook-initial-backoff
  authentication-token-webhook-cache-ttl authorization-webhook-cache-authorized-ttl
  authorization-webhook-cache-unauthorized-ttl etcd-compaction-interval etcd-count-metric-poll-period
- etcd-db-metric-poll-interval etcd-healthcheck-timeout event-ttl kubelet-timeout livez-grace-period log-flush-frequency
- request-timeout service-account-max-token-expiration shutdown-delay-duration
-kube-apiserver duration 25 34 etcd-readycheck-timeout
-kube-apiserver duration 26 34 shutdown-watch-termination-grace-period
+ etcd-db-metric-poll-interval etcd-healthcheck-timeout etcd-readycheck-timeout event-ttl kubelet-timeout
+ livez-grace-period log-flush-frequency request-timeout service-account-max-token-expiration shutdown-delay-duration
+ shutdown-watch-termination-grace-period
 kube-apiserver duration 31 34 storage-initialization-timeout
 kube-apiserver duration 34 34 coordinated-leadership-lease-duration coordinated-leadership-renew-deadline
  coordinated-leadership-retry-period
-kube-apiserver float 20 34 audit-log-batch-throttle-qps audit-webhook-batch-throttle-qps goaway-chance
-kube-apiserver int 20 23 apiserver-count
-kube-apiserver int 20 24 default-watch-cache-size
-kube-apiserver int 20 25 identity-lease-duration-seconds identity-lease-renew-interval-seconds log-file-max-size
-kube-apiserver int 20 34 audit-log-batch-buffer-size audit-log-batch-max-size audit-log-batch-throttle-burst
+kube-apiserver float 29 34 audit-log-batch-throttle-qps audit-webhook-batch-throttle-qps goaway-chance
+kube-apiserver int 29 34 audit-log-batch-buffer-size audit-log-batch-max-size audit-log-batch-throttle-burst
  audit-log-maxage audit-log-maxbackup audit-log-maxsize audit-log-truncate-max-batch-size
  audit-log-truncate-max-event-size audit-webhook-batch-buffer-size audit-webhook-batch-max-size
  audit-webhook-batch-throttle-burst audit-webhook-truncate-max-batch-size audit-webhook-truncate-max-event-size
  default-not-ready-toleration-seconds default-unreachable-toleration-seconds delete-collection-workers
- http2-max-streams-per-connection kubernetes-service-node-port max-connection-bytes-per-sec
+ http2-max-streams-per-connection kubernetes-service-node-port lease-reuse-duration-seconds max-connection-bytes-per-sec
  max-mutating-requests-inflight max-requests-inflight min-request-timeout secure-port v
-kube-apiserver int 21 34 lease-reuse-duration-seconds
-kube-apiserver ip 20 34 advertise-address bind-address
-kube-apiserver text 20 25 cloud-config cloud-provider log-backtrace-at log-dir log-file master-service-namespace
- stderrthreshold
-kube-apiserver text 20 30 cloud-provider-gce-l7lb-src-cidrs
-kube-apiserver text 20 34 admission-control admission-control-config-file api-audiences audit-log-format audit-log-mode
- audit-log-path audit-log-version audit-policy-file audit-webhook-config-file audit-webhook-mode audit-webhook-version
- authentication-token-webhook-config-file authentication-token-webhook-version authorization-mode
+kube-apiserver ip 29 34 advertise-address bind-address
+kube-apiserver text 29 30 cloud-provider-gce-l7lb-src-cidrs
+kube-apiserver text 29 34 admission-control admission-control-config-file allow-metric-labels
+ allow-metric-labels-manifest api-audiences audit-log-format audit-log-mode audit-log-path audit-log-version
+ audit-policy-file audit-webhook-config-file audit-webhook-mode audit-webhook-version authentication-config
+ authentication-token-webhook-config-file authentication-token-webhook-version authorization-config authorization-mode
  authorization-policy-file authorization-webhook-config-file authorization-webhook-version cert-dir client-ca-file
- cors-allowed-origins disable-admission-plugins egress-selector-config-file enable-admission-plugins
- encryption-provider-config endpoint-reconciler-type etcd-cafile etcd-certfile etcd-keyfile etcd-prefix etcd-servers
- etcd-servers-overrides external-hostname feature-gates kubelet-certificate-authority kubelet-client-certificate
- kubelet-client-key kubelet-preferred-address-types logging-format oidc-ca-file oidc-client-id oidc-groups-claim
- oidc-groups-prefix oidc-issuer-url oidc-required-claim oidc-signing-algs oidc-username-claim oidc-username-prefix
- proxy-client-cert-file proxy-client-key-file requestheader-allowed-names requestheader-client-ca-file
- requestheader-extra-headers-prefix requestheader-group-headers requestheader-username-headers runtime-config
- service-account-issuer service-account-jwks-uri service-account-key-file service-account-signing-key-file
- service-cluster-ip-range service-node-port-range show-hidden-metrics-for-version storage-backend storage-media-type
- tls-cert-file tls-cipher-suites tls-min-version tls-private-key-file tls-sni-cert-key token-auth-file version vmodule
- watch-cache-sizes
-kube-apiserver text 21 34 allow-metric-labels disabled-metrics strict-transport-security-directives
-kube-apiserver text 22 34 tracing-config-file
-kube-apiserver text 23 34 log-json-info-buffer-size
-kube-apiserver text 26 34 allow-metric-labels-manifest authentication-config authorization-config debug-socket-path
- peer-advertise-ip peer-advertise-port peer-ca-file
+ cors-allowed-origins debug-socket-path disable-admission-plugins disabled-metrics egress-selector-config-file
+ enable-admission-plugins encryption-provider-config endpoint-reconciler-type etcd-cafile etcd-certfile etcd-keyfile
+ etcd-prefix etcd-servers etcd-servers-overrides external-hostname feature-gates kubelet-certificate-authority
+ kubelet-client-certificate kubelet-client-key kubelet-preferred-address-types log-json-info-buffer-size logging-format
+ oidc-ca-file oidc-client-id oidc-groups-claim oidc-groups-prefix oidc-issuer-url oidc-required-claim oidc-signing-algs
+ oidc-username-claim oidc-username-prefix peer-advertise-ip peer-advertise-port peer-ca-file proxy-client-cert-file
+ proxy-client-key-file requestheader-allowed-names requestheader-client-ca-file requestheader-extra-headers-prefix
+ requestheader-group-headers requestheader-username-headers runtime-config service-account-issuer
+ service-account-jwks-uri service-account-key-file service-account-signing-key-file service-cluster-ip-range
+ service-node-port-range show-hidden-metrics-for-version storage-backend storage-media-type
+ strict-transport-security-directives tls-cert-file tls-cipher-suites tls-min-version tls-private-key-file
+ tls-sni-cert-key token-auth-file tracing-config-file version vmodule watch-cache-sizes
 kube-apiserver text 30 34 log-text-info-buffer-size
 kube-apiserver text 31 34 emulated-version
 kube-apiserver text 32 34 requestheader-uid-headers service-account-signing-endpoint
-kube-controller-manager bool 20 23 experimental-logging-sanitization
-kube-controller-manager bool 20 24 enable-taint-manager
-kube-controller-manager bool 20 25 add-dir-header alsologtostderr logtostderr one-output skip-headers skip-log-headers
- volume-host-allow-local-loopback
-kube-controller-manager bool 20 34 allocate-node-cidrs authentication-skip-lookup authentication-tolerate-lookup-failure
+kube-controller-manager bool 29 34 allocate-node-cidrs authentication-skip-lookup authentication-tolerate-lookup-failure
  configure-cloud-routes contention-profiling disable-attach-detach-reconcile-sync enable-dynamic-provisioning
- enable-garbage-collector enable-hostpath-provisioner help leader-elect permit-port-sharing profiling
- use-service-account-credentials
-kube-controller-manager bool 21 34 enable-leader-migration permit-address-sharing
-kube-controller-manager bool 23 34 log-json-split-stream
+ enable-garbage-collector enable-hostpath-provisioner enable-leader-migration help leader-elect log-json-split-stream
+ permit-address-sharing permit-port-sharing profiling use-service-account-credentials
 kube-controller-manager bool 30 34 disable-force-detach-on-timeout log-text-split-stream
 kube-controller-manager bool 31 34 disable-http2-serving
-kube-controller-manager duration 20 22 deployment-controller-sync-period
-kube-controller-manager duration 20 25 pod-eviction-timeout
-kube-controller-manager duration 20 34 attach-detach-reconcile-sync-period authentication-token-webhook-cache-ttl
+kube-controller-manager duration 29 34 attach-detach-reconcile-sync-period authentication-token-webhook-cache-ttl
  authorization-webhook-cache-authorized-ttl authorization-webhook-cache-unauthorized-ttl cluster-signing-duration
  controller-start-interval endpoint-updates-batch-period endpointslice-updates-batch-period
  horizontal-pod-autoscaler-cpu-initialization-period horizontal-pod-autoscaler-downscale-stabilization
  horizontal-pod-autoscaler-initial-readiness-delay horizontal-pod-autoscaler-sync-period leader-elect-lease-duration
- leader-elect-renew-deadline leader-elect-retry-period log-flush-frequency min-resync-period
- mirroring-endpointslice-updates-batch-period namespace-sync-period node-monitor-grace-period node-monitor-period
- node-startup-grace-period pvclaimbinder-sync-period resource-quota-sync-period route-reconciliation-period
-kube-controller-manager duration 26 34 legacy-service-account-token-clean-up-period
-kube-controller-manager float 20 34 horizontal-pod-autoscaler-tolerance kube-api-qps node-eviction-rate
+ leader-elect-renew-deadline leader-elect-retry-period legacy-service-account-token-clean-up-period log-flush-frequency
+ min-resync-period mirroring-endpointslice-updates-batch-period namespace-sync-period node-monitor-grace-period
+ node-monitor-period node-startup-grace-period pvclaimbinder-sync-period resource-quota-sync-period
+ route-reconciliation-period
+kube-controller-manager float 29 34 horizontal-pod-autoscaler-tolerance kube-api-qps node-eviction-rate
  secondary-node-eviction-rate unhealthy-zone-threshold
-kube-controller-manager int 20 21 port
-kube-controller-manager int 20 25 log-file-max-size
-kube-controller-manager int 20 34 concurrent-deployment-syncs concurrent-endpoint-syncs concurrent-gc-syncs
+kube-controller-manager int 29 34 concurrent-cron-job-syncs concurrent-deployment-syncs concurrent-endpoint-syncs
+ concurrent-ephemeralvolume-syncs concurrent-gc-syncs concurrent-horizontal-pod-autoscaler-syncs concurrent-job-syncs
  concurrent-namespace-syncs concurrent-rc-syncs concurrent-replicaset-syncs concurrent-resource-quota-syncs
  concurrent-service-endpoint-syncs concurrent-service-syncs concurrent-serviceaccount-token-syncs
- concurrent-statefulset-syncs concurrent-ttl-after-finished-syncs http2-max-streams-per-connection kube-api-burst
- large-cluster-size-threshold max-endpoints-per-slice mirroring-concurrent-service-endpoint-syncs
- mirroring-max-endpoints-per-subset node-cidr-mask-size node-cidr-mask-size-ipv4 node-cidr-mask-size-ipv6
- pv-recycler-increment-timeout-nfs pv-recycler-minimum-timeout-hostpath pv-recycler-minimum-timeout-nfs
- pv-recycler-timeout-increment-hostpath secure-port terminated-pod-gc-threshold v
-kube-controller-manager int 23 34 concurrent-ephemeralvolume-syncs
-kube-controller-manager int 26 34 concurrent-cron-job-syncs concurrent-horizontal-pod-autoscaler-syncs
- concurrent-job-syncs concurrent-validating-admission-policy-status-syncs
+ concurrent-statefulset-syncs concurrent-ttl-after-finished-syncs concurrent-validating-admission-policy-status-syncs
+ http2-max-streams-per-connection kube-api-burst large-cluster-size-threshold max-endpoints-per-slice
+ mirroring-concurrent-service-endpoint-syncs mirroring-max-endpoints-per-subset node-cidr-mask-size
+ node-cidr-mask-size-ipv4 node-cidr-mask-size-ipv6 pv-recycler-increment-timeout-nfs
+ pv-recycler-minimum-timeout-hostpath pv-recycler-minimum-timeout-nfs pv-recycler-timeout-increment-hostpath secure-port
+ terminated-pod-gc-threshold v
 kube-controller-manager int 32 34 concurrent-daemonset-syncs
-kube-controller-manager ip 20 21 address
-kube-controller-manager ip 20 34 bind-address
-kube-controller-manager text 20 25 log-backtrace-at log-dir log-file stderrthreshold volume-host-cidr-denylist
-kube-controller-manager text 20 34 authentication-kubeconfig authorization-always-allow-paths authorization-kubeconfig
- cert-dir cidr-allocator-type client-ca-file cloud-config cloud-provider cluster-cidr cluster-name
- cluster-signing-cert-file cluster-signing-key-file cluster-signing-kube-apiserver-client-cert-file
- cluster-signing-kube-apiserver-client-key-file cluster-signing-kubelet-client-cert-file
- cluster-signing-kubelet-client-key-file cluster-signing-kubelet-serving-cert-file
- cluster-signing-kubelet-serving-key-file cluster-signing-legacy-unknown-cert-file
- cluster-signing-legacy-unknown-key-file controllers external-cloud-volume-plugin feature-gates flex-volume-plugin-dir
- kube-api-content-type kubeconfig leader-elect-resource-lock leader-elect-resource-name leader-elect-resource-namespace
- logging-format master pv-recycler-pod-template-filepath-hostpath pv-recycler-pod-template-filepath-nfs
- requestheader-allowed-names requestheader-client-ca-file requestheader-extra-headers-prefix requestheader-group-headers
- requestheader-username-headers root-ca-file service-account-private-key-file service-cluster-ip-range
- show-hidden-metrics-for-version tls-cert-file tls-cipher-suites tls-min-version tls-private-key-file tls-sni-cert-key
- version vmodule
-kube-controller-manager text 21 34 allow-metric-labels disabled-metrics leader-migration-config
-kube-controller-manager text 23 34 log-json-info-buffer-size
-kube-controller-manager text 26 34 allow-metric-labels-manifest
+kube-controller-manager ip 29 34 bind-address
+kube-controller-manager text 29 34 allow-metric-labels allow-metric-labels-manifest authentication-kubeconfig
+ authorization-always-allow-paths authorization-kubeconfig cert-dir cidr-allocator-type client-ca-file cloud-config
+ cloud-provider cluster-cidr cluster-name cluster-signing-cert-file cluster-signing-key-file
+ cluster-signing-kube-apiserver-client-cert-file cluster-signing-kube-apiserver-client-key-file
+ cluster-signing-kubelet-client-cert-file cluster-signing-kubelet-client-key-file
+ cluster-signing-kubelet-serving-cert-file cluster-signing-kubelet-serving-key-file
+ cluster-signing-legacy-unknown-cert-file cluster-signing-legacy-unknown-key-file controllers disabled-metrics
+ external-cloud-volume-plugin feature-gates flex-volume-plugin-dir kube-api-content-type kubeconfig
+ leader-elect-resource-lock leader-elect-resource-name leader-elect-resource-namespace leader-migration-config
+ log-json-info-buffer-size logging-format master pv-recycler-pod-template-filepath-hostpath
+ pv-recycler-pod-template-filepath-nfs requestheader-allowed-names requestheader-client-ca-file
+ requestheader-extra-headers-prefix requestheader-group-headers requestheader-username-headers root-ca-file
+ service-account-private-key-file service-cluster-ip-range show-hidden-metrics-for-version tls-cert-file
+ tls-cipher-suites tls-min-version tls-private-key-file tls-sni-cert-key version vmodule
 kube-controller-manager text 30 34 log-text-info-buffer-size
 kube-controller-manager text 31 34 emulated-version
 kube-controller-manager text 32 34 requestheader-uid-headers
-kube-proxy bool 20 25 add-dir-header alsologtostderr logtostderr one-output skip-headers skip-log-headers
-kube-proxy bool 20 34 bind-address-hard-fail cleanup help ipvs-strict-arp masquerade-all profiling
-kube-proxy bool 26 34 conntrack-tcp-be-liberal init-only iptables-localhost-nodeports log-json-split-stream
+kube-proxy bool 29 34 bind-address-hard-fail cleanup conntrack-tcp-be-liberal help init-only
+ iptables-localhost-nodeports ipvs-strict-arp log-json-split-stream masquerade-all profiling
 kube-proxy bool 30 34 log-text-split-stream
-kube-proxy duration 20 25 udp-timeout
-kube-proxy duration 20 34 config-sync-period conntrack-tcp-timeout-close-wait conntrack-tcp-timeout-established
- iptables-min-sync-period iptables-sync-period ipvs-min-sync-period ipvs-sync-period ipvs-tcp-timeout
- ipvs-tcpfin-timeout ipvs-udp-timeout log-flush-frequency
-kube-proxy duration 26 34 conntrack-udp-timeout conntrack-udp-timeout-stream
-kube-proxy float 20 34 kube-api-qps
-kube-proxy int 20 25 log-file-max-size
-kube-proxy int 20 34 conntrack-max-per-core conntrack-min iptables-masquerade-bit kube-api-burst oom-score-adj v
-kube-proxy ip 20 34 bind-address
-kube-proxy text 20 25 log-backtrace-at log-dir log-file proxy-port-range stderrthreshold
-kube-proxy text 20 34 cluster-cidr config detect-local-mode feature-gates healthz-bind-address hostname-override
- ipvs-exclude-cidrs ipvs-scheduler kube-api-content-type kubeconfig master metrics-bind-address nodeport-addresses
- proxy-mode show-hidden-metrics-for-version version vmodule write-config-to
-kube-proxy text 21 34 boot-id-file machine-id-file
-kube-proxy text 24 34 pod-bridge-interface pod-interface-name-prefix
-kube-proxy text 26 34 log-json-info-buffer-size logging-format
+kube-proxy duration 29 34 config-sync-period conntrack-tcp-timeout-close-wait conntrack-tcp-timeout-established
+ conntrack-udp-timeout conntrack-udp-timeout-stream iptables-min-sync-period iptables-sync-period ipvs-min-sync-period
+ ipvs-sync-period ipvs-tcp-timeout ipvs-tcpfin-timeout ipvs-udp-timeout log-flush-frequency
+kube-proxy float 29 34 kube-api-qps
+kube-proxy int 29 34 conntrack-max-per-core conntrack-min iptables-masquerade-bit kube-api-burst oom-score-adj v
+kube-proxy ip 29 34 bind-address
+kube-proxy text 29 34 boot-id-file cluster-cidr config detect-local-mode feature-gates healthz-bind-address
+ hostname-override ipvs-exclude-cidrs ipvs-scheduler kube-api-content-type kubeconfig log-json-info-buffer-size
+ logging-format machine-id-file master metrics-bind-address nodeport-addresses pod-bridge-interface
+ pod-interface-name-prefix proxy-mode show-hidden-metrics-for-version version vmodule write-config-to
 kube-proxy text 30 34 log-text-info-buffer-size
-kube-scheduler bool 20 22 use-legacy-policy-config
-kube-scheduler bool 20 23 experimental-logging-sanitization
-kube-scheduler bool 20 25 add-dir-header alsologtostderr logtostderr one-output skip-headers skip-log-headers
-kube-scheduler bool 20 34 authentication-skip-lookup authentication-tolerate-lookup-failure contention-profiling help
- leader-elect permit-port-sharing profiling
-kube-scheduler bool 21 34 permit-address-sharing
-kube-scheduler bool 23 34 log-json-split-stream
+kube-scheduler bool 29 34 authentication-skip-lookup authentication-tolerate-lookup-failure contention-profiling help
+ leader-elect log-json-split-stream permit-address-sharing permit-port-sharing profiling
 kube-scheduler bool 30 34 log-text-split-stream
 kube-scheduler bool 31 34 disable-http2-serving
-kube-scheduler duration 20 34 authentication-token-webhook-cache-ttl authorization-webhook-cache-authorized-ttl
+kube-scheduler duration 29 34 authentication-token-webhook-cache-ttl authorization-webhook-cache-authorized-ttl
  authorization-webhook-cache-unauthorized-ttl leader-elect-lease-duration leader-elect-renew-deadline
- leader-elect-retry-period log-flush-frequency
-kube-scheduler duration 24 34 pod-max-in-unschedulable-pods-duration
-kube-scheduler float 20 34 kube-api-qps
-kube-scheduler int 20 21 hard-pod-affinity-symmetric-weight
-kube-scheduler int 20 22 port
-kube-scheduler int 20 25 log-file-max-size
-kube-scheduler int 20 34 http2-max-streams-per-connection kube-api-burst secure-port v
-kube-scheduler ip 20 34 bind-address
-kube-scheduler text 20 21 algorithm-provider scheduler-name
-kube-scheduler text 20 22 address policy-config-file policy-configmap policy-configmap-namespace
-kube-scheduler text 20 25 lock-object-name lock-object-namespace log-backtrace-at log-dir log-file stderrthreshold
-kube-scheduler text 20 34 authentication-kubeconfig authorization-always-allow-paths authorization-kubeconfig cert-dir
- client-ca-file config feature-gates kube-api-content-type kubeconfig leader-elect-resource-lock
- leader-elect-resource-name leader-elect-resource-namespace logging-format master requestheader-allowed-names
- requestheader-client-ca-file requestheader-extra-headers-prefix requestheader-group-headers
- requestheader-username-headers show-hidden-metrics-for-version tls-cert-file tls-cipher-suites tls-min-version
- tls-private-key-file tls-sni-cert-key version vmodule write-config-to
-kube-scheduler text 21 34 allow-metric-labels disabled-metrics
-kube-scheduler text 23 34 log-json-info-buffer-size
-kube-scheduler text 26 34 allow-metric-labels-manifest
+ leader-elect-retry-period log-flush-frequency pod-max-in-unschedulable-pods-duration
+kube-scheduler float 29 34 kube-api-qps
+kube-scheduler int 29 34 http2-max-streams-per-connection kube-api-burst secure-port v
+kube-scheduler ip 29 34 bind-address
+kube-scheduler text 29 34 allow-metric-labels allow-metric-labels-manifest authentication-kubeconfig
+ authorization-always-allow-paths authorization-kubeconfig cert-dir client-ca-file config disabled-metrics feature-gates
+ kube-api-content-type kubeconfig leader-elect-resource-lock leader-elect-resource-name leader-elect-resource-namespace
+ log-json-info-buffer-size logging-format master requestheader-allowed-names requestheader-client-ca-file
+ requestheader-extra-headers-prefix requestheader-group-headers requestheader-username-headers
+ show-hidden-metrics-for-version tls-cert-file tls-cipher-suites tls-min-version tls-private-key-file tls-sni-cert-key
+ version vmodule write-config-to
 kube-scheduler text 30 34 log-text-info-buffer-size
 kube-scheduler text 31 34 emulated-version
 kube-scheduler text 32 34 requestheader-uid-headers
-kubelet bool 20 20 enable-cadvisor-json-endpoints
-kubelet bool 20 21 redirect-container-streaming
-kubelet bool 20 23 docker-only docker-tls experimental-check-node-capabilities-before-mount
- experimental-logging-sanitization really-crash-for-testing
-kubelet bool 20 24 experimental-kernel-memcg-notification
-kubelet bool 20 25 add-dir-header alsologtostderr logtostderr one-output skip-headers skip-log-headers
-kubelet bool 20 30 keep-terminated-pod-volumes
-kubelet bool 20 33 register-schedulable
-kubelet bool 20 34 anonymous-auth authentication-token-webhook cgroups-per-qos contention-profiling cpu-cfs-quota
+kubelet bool 29 30 keep-terminated-pod-volumes
+kubelet bool 29 33 register-schedulable
+kubelet bool 29 34 anonymous-auth authentication-token-webhook cgroups-per-qos contention-profiling cpu-cfs-quota
  enable-controller-attach-detach enable-debugging-handlers enable-load-reader enable-server exit-on-lock-contention
- experimental-allocatable-ignore-eviction fail-swap-on help kernel-memcg-notification log-cadvisor-usage
- make-iptables-util-chains protect-kernel-defaults register-node rotate-certificates rotate-server-certificates runonce
- serialize-image-pulls storage-driver-secure
-kubelet bool 23 34 log-json-split-stream
-kubelet bool 25 34 local-storage-capacity-isolation
+ experimental-allocatable-ignore-eviction fail-swap-on help kernel-memcg-notification local-storage-capacity-isolation
+ log-cadvisor-usage log-json-split-stream make-iptables-util-chains protect-kernel-defaults register-node
+ rotate-certificates rotate-server-certificates runonce serialize-image-pulls storage-driver-secure
 kubelet bool 30 34 log-text-split-stream
 kubelet bool 31 34 fail-cgroupv1
-kubelet duration 20 23 image-pull-progress-deadline
-kubelet duration 20 34 authentication-token-webhook-cache-ttl authorization-webhook-cache-authorized-ttl
+kubelet duration 29 34 authentication-token-webhook-cache-ttl authorization-webhook-cache-authorized-ttl
  authorization-webhook-cache-unauthorized-ttl cpu-cfs-quota-period cpu-manager-reconcile-period
  eviction-pressure-transition-period file-check-frequency global-housekeeping-interval housekeeping-interval
  http-check-frequency log-flush-frequency minimum-container-ttl-duration minimum-image-ttl-duration
  node-status-update-frequency runtime-request-timeout storage-driver-buffer-duration streaming-connection-idle-timeout
  sync-frequency volume-stats-agg-period
-kubelet float 20 21 chaos-chance
-kubelet int 20 23 network-plugin-mtu
-kubelet int 20 25 iptables-drop-bit iptables-masquerade-bit log-file-max-size
-kubelet int 20 34 application-metrics-count-limit container-log-max-files event-burst event-qps
+kubelet int 29 34 application-metrics-count-limit container-log-max-files event-burst event-qps
  eviction-max-pod-grace-period healthz-port image-gc-high-threshold image-gc-low-threshold kube-api-burst kube-api-qps
  max-open-files max-pods maximum-dead-containers maximum-dead-containers-per-container node-status-max-images
  oom-score-adj pod-max-pids pods-per-core port read-only-port registry-burst registry-qps v
-kubelet ip 20 34 address healthz-bind-address
-kubelet text 20 22 experimental-bootstrap-kubeconfig seccomp-profile-root
-kubelet text 20 23 cni-bin-dir cni-cache-dir cni-conf-dir docker docker-endpoint docker-env-metadata-whitelist
- docker-root docker-tls-ca docker-tls-cert docker-tls-key dynamic-config-dir network-plugin non-masquerade-cidr
-kubelet text 20 25 azure-container-registry-config container-runtime log-backtrace-at log-dir log-file
- master-service-namespace stderrthreshold
-kubelet text 20 33 cloud-config
-kubelet text 20 34 allowed-unsafe-sysctls authorization-mode boot-id-file bootstrap-kubeconfig cert-dir cgroup-driver
- cgroup-root client-ca-file cloud-provider cluster-dns cluster-domain config container-hints container-log-max-size
- container-runtime-endpoint containerd containerd-namespace cpu-manager-policy enforce-node-allocatable
- event-storage-age-limit event-storage-event-limit eviction-hard eviction-minimum-reclaim eviction-soft
- eviction-soft-grace-period experimental-mounter-path feature-gates hairpin-mode hostname-override
- image-credential-provider-bin-dir image-credential-provider-config image-service-endpoint kube-api-content-type
- kube-reserved kube-reserved-cgroup kubeconfig kubelet-cgroups lock-file logging-format machine-id-file manifest-url
- manifest-url-header node-ip node-labels pod-cidr pod-infra-container-image pod-manifest-path provider-id qos-reserved
- register-with-taints reserved-cpus resolv-conf root-dir runtime-cgroups storage-driver-db storage-driver-host
- storage-driver-password storage-driver-table storage-driver-user system-cgroups system-reserved system-reserved-cgroup
- tls-cert-file tls-cipher-suites tls-min-version tls-private-key-file topology-manager-policy topology-manager-scope
- version vmodule volume-plugin-dir
-kubelet text 21 34 memory-manager-policy reserved-memory
-kubelet text 22 34 cpu-manager-policy-options seccomp-default
-kubelet text 23 34 log-json-info-buffer-size
-kubelet text 26 34 config-dir topology-manager-policy-options
+kubelet ip 29 34 address healthz-bind-address
+kubelet text 29 33 cloud-config
+kubelet text 29 34 allowed-unsafe-sysctls authorization-mode boot-id-file bootstrap-kubeconfig cert-dir cgroup-driver
+ cgroup-root client-ca-file cloud-provider cluster-dns cluster-domain config config-dir container-hints
+ container-log-max-size container-runtime-endpoint containerd containerd-namespace cpu-manager-policy
+ cpu-manager-policy-options enforce-node-allocatable event-storage-age-limit event-storage-event-limit eviction-hard
+ eviction-minimum-reclaim eviction-soft eviction-soft-grace-period experimental-mounter-path feature-gates hairpin-mode
+ hostname-override image-credential-provider-bin-dir image-credential-provider-config image-service-endpoint
+ kube-api-content-type kube-reserved kube-reserved-cgroup kubeconfig kubelet-cgroups lock-file log-json-info-buffer-size
+ logging-format machine-id-file manifest-url manifest-url-header memory-manager-policy node-ip node-labels pod-cidr
+ pod-infra-container-image pod-manifest-path provider-id qos-reserved register-with-taints reserved-cpus reserved-memory
+ resolv-conf root-dir runtime-cgroups seccomp-default storage-driver-db storage-driver-host storage-driver-password
+ storage-driver-table storage-driver-user system-cgroups system-reserved system-reserved-cgroup tls-cert-file
+ tls-cipher-suites tls-min-version tls-private-key-file topology-manager-policy topology-manager-policy-options
+ topology-manager-scope version vmodule volume-plugin-dir
 kubelet text 30 34 log-text-info-buffer-size
 """

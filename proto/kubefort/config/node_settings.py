@@ -84,7 +84,7 @@ _PROXY_FLAGS = {
         for flag in flags
     },
 }
-NFTABLES_ALPHA, NFTABLES_BETA, IPVS_DEPRECATED, UNLIMITED_SWAP_REMOVED = 29, 31, 35, 30
+NFTABLES_BETA, IPVS_DEPRECATED, UNLIMITED_SWAP_REMOVED = 31, 35, 30
 
 
 def findings(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Finding]:
@@ -311,7 +311,7 @@ def _proxy(cluster: Cluster) -> Iterator[Finding]:
     if any(each.severity == "error" for each in shape):
         return
     found = merged({}, cluster.kube_proxy)
-    gated = minor >= NFTABLES_ALPHA and _get(found, "featureGates.NFTablesProxyMode")
+    gated = _get(found, "featureGates.NFTablesProxyMode")
     if mode not in MODES:
         yield Finding("mode", f'expected one of {", ".join(MODES)}, found "{mode}"')
     elif mode == "nftables" and minor < NFTABLES_BETA and not gated:

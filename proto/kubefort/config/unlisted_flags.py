@@ -4,7 +4,8 @@ The sources are the reference pages of Kubernetes 1.35 and 1.36, and the list of
 """
 
 HIDDEN = {
-    "kube-apiserver": "enable-logs-handler kubelet-port kubelet-read-only-port",
+    "kube-apiserver": """apiserver-count default-watch-cache-size enable-logs-handler kubelet-port
+        kubelet-read-only-port""",
     "feature-gates": """AggregatedDiscoveryRemoveBetaType AllowDNSOnlyNodeCSR
         AllowInsecureKubeletCertificateSigningRequests AllowOverwriteTerminationGracePeriodSeconds ExecProbeTimeout
         GitRepoVolumeDriver KMSv1 KubeletRegistrationGetOnExistsOnly StatefulSetSemanticRevisionComparison""",

@@ -139,8 +139,6 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     found += [*_mask_sizes(cluster)] or _pod_sizes(cluster, pods, len(hosts), layout)
     found += _service_sizes(pods, services, layout)
     found += _overlaps(pods, services, layout)
-    if len(pods) > 1 and re.match(r"v1\.20\.", cluster.kubernetes_version):
-        found.append(Problem("podSubnets", "dual-stack requires Kubernetes 1.21 or newer", layout))
     found += _outside(cluster, hosts, {**pods, **services}, layout)
     found += _pod_network(cluster)
     found += addons.problems(cluster)
@@ -305,8 +303,6 @@ def _pool(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
         yield Problem(f"{_POOL}.interface", f'"{pool.interface}" is not a valid interface name')
     if not _key(pool.load_balancer_class):
         yield Problem(f"{_POOL}.loadBalancerClass", f'"{pool.load_balancer_class}" must look like example.org/name')
-    if pool.require_class and re.match(r"v1\.2[01]\.", cluster.kubernetes_version):
-        yield Problem(f"{_POOL}.requireClass", "Services have a loadBalancerClass only in Kubernetes 1.22 and newer")
     ipvs = cluster.kube_proxy.get("ipvs")
     if needs_strict_arp(cluster) and isinstance(ipvs, dict) and ipvs.get("strictARP") is False:
         yield Problem("kubeProxy.ipvs.strictARP", "must be true, or every node answers for every address of the pool")

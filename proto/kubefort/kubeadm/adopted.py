@@ -24,8 +24,8 @@ ADDONS_CHECK = "AddonEdits"
 
 _DIRECTORIES = {"root-dir": "/var/lib/kubelet", "cert-dir": "/var/lib/kubelet/pki"}
 _KUBEFORTS_FLAGS = (
-    *("hostname-override", "container-runtime", "container-runtime-endpoint"),
-    *("pod-infra-container-image", "network-plugin", "config", "kubeconfig", "bootstrap-kubeconfig"),
+    *("hostname-override", "container-runtime-endpoint", "pod-infra-container-image"),
+    *("config", "kubeconfig", "bootstrap-kubeconfig"),
 )
 """Flags whose values Kubefort derives from the host and the bundle."""
 

@@ -17,7 +17,7 @@ from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.cluster import CONTROL_PLANE, CAName, Cluster
 from kubefort.model.spec import Node
-from kubefort.model.versions import Rules, parse, rules
+from kubefort.model.versions import CLUSTER_ADMINS, Rules, parse, rules
 from kubefort.system.paths import KUBELET, KUBERNETES, PKI
 
 CertificateAuthority = CAName
@@ -84,8 +84,8 @@ def certificates(cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> 
     if node.role != CONTROL_PLANE:
         return (*others, kubelet)
     table = rules(parse(cluster.kubernetes_version))
-    etcd = (c for c in _etcd(cluster, node, table) if not (cluster.external_etcd and c.name.startswith("etcd/")))
-    return (*_api(cluster, node, peers, table), *etcd, *_kubeconfigs(table), *others, kubelet)
+    etcd = (c for c in _etcd(cluster, node) if not (cluster.external_etcd and c.name.startswith("etcd/")))
+    return (*_api(cluster, node, peers, table), *etcd, *_kubeconfigs(), *others, kubelet)
 
 
 def certificate(name: str, cluster: Cluster, node: Node, peers: tuple[Node, ...] = ()) -> Certificate | None:
@@ -148,7 +148,7 @@ def _api(cluster: Cluster, node: Node, peers: tuple[Node, ...], table: Rules) ->
     yield Certificate("front-proxy-client", "front-proxy", "front-proxy-client", path=PKI / "front-proxy-client.crt")
 
 
-def _etcd(cluster: Cluster, node: Node, table: Rules) -> Iterable[Certificate]:
+def _etcd(cluster: Cluster, node: Node) -> Iterable[Certificate]:
     names = (node.name, "localhost", node.address, "127.0.0.1", "::1", *cluster.etcd_cert_sans)
     # A member checks the address that it dials, and the source of a connection. Either may be a former address.
     for role, former in (("server", ()), ("peer", node.previous_addresses)):
@@ -156,29 +156,21 @@ def _etcd(cluster: Cluster, node: Node, table: Rules) -> Iterable[Certificate]:
         yield Certificate(
             f"etcd/{role}", "etcd", node.name, (), ("server", "client"), dns, addresses, PKI / f"etcd/{role}.crt"
         )
-    organization = _organization(table.etcd_client_organization)
     yield Certificate(
-        "etcd/healthcheck-client",
-        "etcd",
-        "kube-etcd-healthcheck-client",
-        organization,
-        path=PKI / "etcd/healthcheck-client.crt",
+        "etcd/healthcheck-client", "etcd", "kube-etcd-healthcheck-client", path=PKI / "etcd/healthcheck-client.crt"
     )
     yield Certificate(
-        "apiserver-etcd-client",
-        "etcd",
-        "kube-apiserver-etcd-client",
-        organization,
-        path=PKI / "apiserver-etcd-client.crt",
+        "apiserver-etcd-client", "etcd", "kube-apiserver-etcd-client", path=PKI / "apiserver-etcd-client.crt"
     )
 
 
-def _kubeconfigs(table: Rules) -> Iterable[Certificate]:
-    subjects = [("admin.conf", "kubernetes-admin", table.admin_organization)]
-    if table.super_admin:
-        subjects.append(("super-admin.conf", "kubernetes-super-admin", "system:masters"))
-    subjects.append(("controller-manager.conf", "system:kube-controller-manager", ""))
-    subjects.append(("scheduler.conf", "system:kube-scheduler", ""))
+def _kubeconfigs() -> Iterable[Certificate]:
+    subjects = (
+        ("admin.conf", "kubernetes-admin", CLUSTER_ADMINS),
+        ("super-admin.conf", "kubernetes-super-admin", "system:masters"),
+        ("controller-manager.conf", "system:kube-controller-manager", ""),
+        ("scheduler.conf", "system:kube-scheduler", ""),
+    )
     for name, common_name, organization in subjects:
         yield Certificate(name, "kubernetes", common_name, _organization(organization), kubeconfig=KUBERNETES / name)
 

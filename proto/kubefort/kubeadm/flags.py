@@ -30,6 +30,13 @@ HOST_ADDRESS = "${KUBEFORT_HOST_ADDRESS}"
 """Stands for each host's own address in the flags of a control-plane component."""
 LISTEN_FLAGS = ("bind-address", "listen-client-urls", "listen-metrics-urls", "listen-peer-urls")
 
+API_SERVER_SHUTDOWN = {
+    "shutdown-delay-duration": "3s",
+    "shutdown-send-retry-after": "true",
+    "shutdown-watch-termination-grace-period": "5s",
+}
+"""Not set by kubeadm. The API server fails readiness, then refuses connections, then exits, so clients can move."""
+
 EXCLUSIVE: Mapping[str, tuple[tuple[str, str], ...]] = {
     # component → pairs of flag patterns. The component exits if it is given both flags of a pair.
     "kube-apiserver": (
@@ -244,7 +251,7 @@ def _api_server(cluster: Cluster, address: str) -> dict[str, str]:
 def mask_flags(cluster: Cluster) -> dict[str, str]:
     """Return the controller manager's flags for `nodeCidrMaskSize`. With routed pods, it allocates nothing.
 
-    Dual-stack requires a flag for each IP family, and old versions accept those only with dual-stack.
+    Dual-stack requires a flag for each IP family.
     """
     versions = [6 if ":" in each else 4 for each in cluster.pod_subnets] if cluster.pod_network != "routed" else []
     return {

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from kubefort.model.cluster import Cluster, Volume
 from kubefort.model.document import Object
-from kubefort.model.versions import parse
 from kubefort.system.paths import KUBERNETES
 
 ENCRYPTION_CONFIG = KUBERNETES / "encryption/config.yaml"
@@ -18,8 +17,6 @@ ENCRYPTION_CONFIG = KUBERNETES / "encryption/config.yaml"
 POLICIES = KUBERNETES / "cis"
 AUDIT_POLICY, ADMISSION_CONFIG = POLICIES / "audit-policy.yaml", POLICIES / "admission.yaml"
 AUDIT_LOG = Path("/var/log/kubernetes/audit/audit.log")
-
-POD_SECURITY_SINCE, POD_SECURITY_STABLE = 23, 25
 
 CIPHER_SUITES = tuple(
     f"TLS_ECDHE_{key}_WITH_{cipher}"
@@ -46,6 +43,7 @@ def flags(component: str, cluster: Cluster) -> dict[str, str]:
         found["terminated-pod-gc-threshold"] = "1000"
     if component == _API_SERVER:
         found |= {
+            "admission-control-config-file": str(ADMISSION_CONFIG),
             "audit-log-maxage": "30",
             "audit-log-maxbackup": "10",
             "audit-log-maxsize": "100",
@@ -53,8 +51,6 @@ def flags(component: str, cluster: Cluster) -> dict[str, str]:
             "audit-policy-file": str(AUDIT_POLICY),
             "service-account-extend-token-expiration": "false",
         }
-        if has_pod_security(cluster):
-            found["admission-control-config-file"] = str(ADMISSION_CONFIG)
     return found
 
 
@@ -74,8 +70,7 @@ def documents(component: str, cluster: Cluster) -> dict[Path, Object]:
     """Return the configuration files that the profile gives a component, by path."""
     if component != _API_SERVER or cluster.profile != "cis":
         return {}
-    admission = {ADMISSION_CONFIG: _admission(cluster)} if has_pod_security(cluster) else {}
-    return {AUDIT_POLICY: _audit_policy(), **admission}
+    return {AUDIT_POLICY: _audit_policy(), ADMISSION_CONFIG: _admission()}
 
 
 def kubelet_fields(cluster: Cluster) -> Object:
@@ -88,15 +83,9 @@ def file_mode(cluster: Cluster) -> int:
     return 0o600 if cluster.profile == "cis" else 0o644
 
 
-def has_pod_security(cluster: Cluster) -> bool:
-    """Return whether Pod Security admission is on by default in the cluster's version."""
-    return parse(cluster.kubernetes_version).minor >= POD_SECURITY_SINCE
-
-
-def _admission(cluster: Cluster) -> Object:
-    version = "v1" if parse(cluster.kubernetes_version).minor >= POD_SECURITY_STABLE else "v1beta1"
+def _admission() -> Object:
     pod_security = {
-        "apiVersion": f"pod-security.admission.config.k8s.io/{version}",
+        "apiVersion": "pod-security.admission.config.k8s.io/v1",
         "kind": "PodSecurityConfiguration",
         "defaults": {"enforce": "baseline", "audit": "restricted", "warn": "restricted"},
         "exemptions": {"namespaces": ["kube-system"]},

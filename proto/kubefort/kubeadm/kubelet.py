@@ -17,14 +17,12 @@ from kubefort.kubeadm.addresses import canonical, dns_address, host_port, pod_ad
 from kubefort.kubeadm.documents import combined, merged, seconds
 from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, NodeCidrMaskSize, flag_values
 from kubefort.model.text import is_number
-from kubefort.model.versions import parse
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
 PORT, HEALTHZ_PORT = 10250, 10248
 DEFAULT_MAX_PODS = 110
 RUNTIME_ENDPOINT = "unix:///run/containerd/containerd.sock"
 
-GRACEFUL_SHUTDOWN_SINCE = 21
 SHUTDOWN_S, CRITICAL_SHUTDOWN_S = 30, 10
 RESERVATIONS = ("systemReserved", "kubeReserved", "reservedSystemCPUs", "reservedMemory")
 """If the operator sets any of these, Kubefort reserves nothing: the memory manager requires them to add up."""
@@ -149,8 +147,7 @@ def _shutdown(cluster: Cluster) -> dict[str, str]:
     if disabled or not _boolean(flag.get("GracefulNodeShutdown", "true")):
         return {}
     total = seconds(given.get("shutdownGracePeriod", f"{SHUTDOWN_S}s"))
-    old = parse(cluster.kubernetes_version).minor < GRACEFUL_SHUTDOWN_SINCE
-    if old or not total or given.get("shutdownGracePeriodByPodPriority"):
+    if not total or given.get("shutdownGracePeriodByPodPriority"):
         return {}
     critical = min(CRITICAL_SHUTDOWN_S, int(total // 3))
     return {"shutdownGracePeriod": f"{SHUTDOWN_S}s", "shutdownGracePeriodCriticalPods": f"{critical}s"}

@@ -18,8 +18,6 @@ PORTS: dict[str, tuple[int, ...]] = {
 CONTROL_PLANE_COMPONENTS = tuple(PORTS)
 
 REQUESTS: dict[str, dict[str, str]] = {
-    # No ephemeral-storage request, which kubeadm sets before 1.20.8: a starting kubelet may not know its disk
-    # capacity yet, and then rejects the pod permanently (kubernetes#99305).
     "etcd": {"cpu": "100m", "memory": "100Mi"},
     "kube-apiserver": {"cpu": "250m"},
     "kube-controller-manager": {"cpu": "200m"},

@@ -10,6 +10,9 @@ from kubefort.errors import InvalidInput
 from kubefort.model.text import is_number
 from kubefort.model.versions import DEFAULT, NEWEST, Version, minor_only, parse, pinned, rules
 
+KUBELET_SKEW = 3
+"""The number of minor versions that a kubelet may be behind the API server."""
+
 
 def sort_key(version: Version) -> tuple[int, int, bool, tuple[tuple[bool, int | str], ...]]:
     """Return a key that sorts v1.36.0-rc.2 before v1.36.0-rc.10 before v1.36.0 before v1.36.1."""
@@ -35,12 +38,11 @@ def blocker(current: Version, target: Version, kubelets: Iterable[tuple[str, Ver
         return f"{target} is older than {current}, and downgrades are not supported"
     if target.minor > current.minor + 1:
         return f"{target} is {target.minor - current.minor} minor versions ahead of {current}; upgrade one at a time"
-    skew = rules(target).kubelet_skew
     for host, version in kubelets:
         if (version.minor, version.patch) > (target.minor, target.patch):
             return f"kubelet on {host} is {version} and must not be newer than the API server ({target})"
-        if target.minor - version.minor > skew:
-            return f"kubelet on {host} is {version}, more than {skew} minor versions behind {target}"
+        if target.minor - version.minor > KUBELET_SKEW:
+            return f"kubelet on {host} is {version}, more than {KUBELET_SKEW} minor versions behind {target}"
     return ""
 
 

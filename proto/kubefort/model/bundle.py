@@ -15,7 +15,7 @@ from kubefort.model.addons import HELM
 from kubefort.model.document import Document
 from kubefort.model.runtimes import numbers
 from kubefort.model.spec import Artifact
-from kubefort.model.versions import DEFAULT, parse
+from kubefort.model.versions import DEFAULT, not_supported, parse
 from kubefort.system import signatures
 from kubefort.system.signatures import SignedFile
 
@@ -136,6 +136,7 @@ def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
 def _problems(manifest: Manifest) -> Iterator[str]:
     """Yield the result of each check, or "" if it passed. A check assumes that the earlier ones passed."""
     yield artifact_rules.name_problem("Kubernetes version", manifest.kubernetes_version)
+    yield not_supported(manifest.kubernetes_version)
     if (version := str(parse(manifest.kubernetes_version))) != manifest.kubernetes_version:
         yield f"invalid Kubernetes version {manifest.kubernetes_version} (expected {version})"
     yield artifact_rules.name_problem("etcd version", manifest.etcd_version)

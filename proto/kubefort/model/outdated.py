@@ -14,15 +14,6 @@ Product = Literal["Kubernetes", "containerd"]
 
 END_OF_LIFE: dict[Product, dict[str, str]] = {
     "Kubernetes": {  # kubernetes.io/releases
-        "1.20": "2022-02-28",
-        "1.21": "2022-06-28",
-        "1.22": "2022-12-08",
-        "1.23": "2023-02-28",
-        "1.24": "2023-07-28",
-        "1.25": "2023-10-28",
-        "1.26": "2024-02-28",
-        "1.27": "2024-07-16",
-        "1.28": "2024-10-22",
         "1.29": "2025-02-28",
         "1.30": "2025-07-15",
         "1.31": "2025-11-11",
@@ -35,7 +26,6 @@ END_OF_LIFE: dict[Product, dict[str, str]] = {
         "1.38": "2028-02-28",
     },
     "containerd": {  # containerd's RELEASES.md, including extended support
-        "1.5": "2023-02-28",
         "1.6": "2025-08-23",
         "1.7": "2026-09",
         "2.0": "2027-03",

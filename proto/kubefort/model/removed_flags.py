@@ -2,6 +2,9 @@
 
 The sources are the Kubernetes changelogs and the list of removed feature gates. If the exact version is unknown, an
 entry has the oldest minor version that was observed to reject it.
+
+The entries before the oldest supported version stay: old guides and configurations still have these names, and a
+feature gate in `kubelet` or `kubeProxy` is checked only against this table.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Literal
 
 from kubefort.model.spec import Artifact
-from kubefort.model.versions import Version
+from kubefort.model.versions import OLDEST, Version
 
 Part = Literal["containerd", "runc", "cni"]
 """Each part of a host's runtime comes either from the host or from the bundle, independently of the other parts."""
@@ -22,14 +22,10 @@ CNI_PLUGINS = ("bridge", "host-local", "loopback", "portmap")
 """The plugins that the routed pod network uses. Most other pod networks need some of them."""
 
 OLDEST_CONTAINERD: tuple[tuple[int, tuple[int, int]], ...] = (
-    (20, (1, 5)),  # registry settings in /etc/containerd/certs.d (containerd, docs/hosts.md)
-    (26, (1, 6)),  # the kubelet uses only CRI v1 (kubernetes#110618; containerd, RELEASES.md)
+    (OLDEST, (1, 6)),  # the kubelet uses only CRI v1 (kubernetes#110618; containerd, RELEASES.md)
     (38, (2, 0)),  # the kubelet asks the runtime for the cgroup driver, with no fallback (enhancements#6087)
 )
 """(Kubernetes minor version, the oldest containerd that works from that version on)."""
-
-FIRST_FOR_CONTAINERD_2 = 23
-"""Older kubelets use only CRI v1alpha2, which containerd 2.0 removed (containerd, RELEASES.md)."""
 
 
 def numbers(version: str) -> tuple[int, ...]:
@@ -42,9 +38,7 @@ def unmet_requirement(kubernetes: Version, containerd: str) -> str:
     """Return the containerd versions that `kubernetes` needs, or "" if `containerd` is one of them or is unknown."""
     found = numbers(containerd)
     oldest = max(version for minor, version in OLDEST_CONTAINERD if minor <= kubernetes.minor)
-    if found and found < oldest:
-        return f"{oldest[0]}.{oldest[1]} or newer"
-    return "1.x" if found >= (2, 0) and kubernetes.minor < FIRST_FOR_CONTAINERD_2 else ""
+    return f"{oldest[0]}.{oldest[1]} or newer" if found and found < oldest else ""
 
 
 def artifacts_of(part: Part, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:

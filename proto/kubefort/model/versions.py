@@ -1,7 +1,7 @@
 """Kubernetes versions, and the differences in kubeadm's behaviour between minor versions.
 
 Each row of ROWS applies from its version until a later row overrides it. A minor version newer than NEWEST is accepted
-(`Rules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.20 to 1.25 and 1.29 to 1.36
+(`Rules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.29 to 1.36
 (tests/parity), and the cited Kubernetes pull requests for the other versions. For 1.38, only the changelog up to
 v1.38.0-alpha.2 was read: it needs no row here, but has entries in the modules runtimes and removed_flags.
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from kubefort.errors import InvalidInput
 
-OLDEST = 20
+OLDEST = 29
 NEWEST = 38
 DEFAULT = "v1.36"
 """The minor version that `kfctl init` downloads: the newest that a cluster has ever run in the lab.
@@ -21,15 +21,6 @@ DEFAULT = "v1.36"
 A later one gets a warning that it has never run. The support matrix says which versions ran on this release.
 """
 PATCHES = {
-    20: 15,
-    21: 14,
-    22: 17,
-    23: 17,
-    24: 17,
-    25: 16,
-    26: 15,
-    27: 16,
-    28: 15,
     29: 14,
     30: 14,
     31: 14,
@@ -44,6 +35,14 @@ PATCHES = {
 """Minor version → its newest known patch, for use offline (the releases up to 2026-12-16)."""
 ETCD_PATCHES = {5: 35, 6: 16, 7: 2}
 """Minor version of etcd 3 → the patch to download for a step of etcd. Other bundles have kubeadm's etcd."""
+
+CLUSTER_ADMINS = "kubeadm:cluster-admins"
+"""The group of admin.conf, and the name of the ClusterRoleBinding that gives the group its rights."""
+ROLE_KEY = "node-role.kubernetes.io/control-plane"
+"""The key of the label and the taint of a control-plane node."""
+FORMER_ROLE_KEY = "node-role.kubernetes.io/master"
+"""Kubefort never sets this key, but the nodes and pods of an adopted cluster can still have it."""
+NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
 
 _VERSION = re.compile(
     r"v?(?P<major>[0-9]{1,9})\.(?P<minor>[0-9]{1,9})\.(?P<patch>[0-9]{1,9})(?P<suffix>[-+][0-9A-Za-z.+-]+)?"
@@ -67,10 +66,17 @@ def parse(text: str) -> Version:
     found = _VERSION.fullmatch(text)
     if found is None or found["major"] != "1":
         raise InvalidInput(f"{text!r} is not a Kubernetes version", "use a version such as v1.36.7")
-    version = Version(int(found["minor"]), int(found["patch"]), found["suffix"] or "")
-    if version.minor < OLDEST:
-        raise InvalidInput(f"Kubernetes {text} is older than v1.{OLDEST}", f"use v1.{OLDEST}.0 or newer")
-    return version
+    if reason := not_supported(text):
+        hint = f"use v1.{OLDEST} or newer, such as {DEFAULT}; to adopt an older cluster, upgrade it with kubeadm first"
+        raise InvalidInput(reason, hint)
+    return Version(int(found["minor"]), int(found["patch"]), found["suffix"] or "")
+
+
+def not_supported(text: str) -> str:
+    """Return why a version such as v1.28.15 is too old. Return "" for a supported one, and for any other text."""
+    found = _VERSION.fullmatch(text)
+    is_old = found is not None and found["major"] == "1" and int(found["minor"]) < OLDEST
+    return f"Kubernetes {text} is older than v1.{OLDEST}, the oldest version that Kubefort supports" if is_old else ""
 
 
 def minor_only(text: str) -> int | None:
@@ -87,141 +93,50 @@ def pinned(text: str) -> str:
 
 @dataclass(frozen=True)
 class Rules:
-    """The version-dependent behaviour, using kubeadm's terms. The defaults are those of 1.20."""
+    """The version-dependent behaviour, using kubeadm's terms. The defaults are those of OLDEST."""
 
     minor: int
     beyond_table: bool
 
-    # certificates: the organization (O) of each subject, or "" for none
-    apiserver_kubelet_client_organization: str = "system:masters"
-    etcd_client_organization: str = "system:masters"
-    admin_organization: str = "system:masters"
-    super_admin: bool = False
+    apiserver_kubelet_client_organization: str = CLUSTER_ADMINS
+    """The organization (O) in the subject of that certificate, or "" for none."""
 
     # static pods
-    apiserver_shutdown: tuple[tuple[str, str], ...] = (("shutdown-delay-duration", "3s"),)
-    """Not set by kubeadm. The API server fails readiness, then refuses connections, then exits, so clients can move."""
-    apiserver_insecure_port: bool = True
-    scheduler_port: bool = True
-    """--port=0 of controller manager and scheduler."""
-    seccomp_profile: bool = False
-    explicit_priority: bool = False
     named_probe_ports: bool = False
-    etcd_flags: tuple[tuple[str, str], ...] = (("snapshot-count", "10000"),)
-    etcd_liveness_path: str = "/health"
-    etcd_startup_path: str = "/health"
+    etcd_flags: tuple[tuple[str, str], ...] = (
+        ("experimental-initial-corrupt-check", "true"),
+        ("experimental-watch-progress-notify-interval", "5s"),
+        ("snapshot-count", "10000"),
+    )
+    etcd_liveness_path: str = "/health?exclude=NOSPACE&serializable=true"
+    etcd_startup_path: str = "/health?serializable=false"
     etcd_readiness_path: str = ""
     scheduler_liveness_path: str = "/healthz"
     scheduler_readiness_path: str = ""
     flexvolume_mount: bool = True
 
     # kubelet
-    container_runtime_flag: bool = True
-    pod_infra_image_flag: bool = False
+    pod_infra_image_flag: bool = True
     runtime_endpoint_in_config: bool = False
     """containerRuntimeEndpoint is set in config.yaml instead of by a flag, and instance-config.yaml is written."""
     fail_cgroup_v1: bool = False
     """kubelet supports failCgroupV1, which must be false on a host with cgroup v1."""
 
-    # the releases that `kfctl bundle create` downloads (containerd's RELEASES.md; 1.7 is the last with CRI v1alpha2)
+    # the releases that `kfctl bundle create` downloads (containerd's RELEASES.md)
     containerd: str = "1.7.34"
     runc: str = "1.4.4"
     cni_plugins: str = "1.9.1"
-    helm: str = "3.8.2"
+    helm: str = "3.16.4"
     """Helm supports the Kubernetes version that it was built for and the three before (helm.sh, "Version skew")."""
 
     # nodes and objects
     kube_proxy_mode: str = ""
     """The default `mode` in kube-proxy's configuration."""
-    control_plane_labels: tuple[str, ...] = (
-        "node-role.kubernetes.io/master",
-        "node-role.kubernetes.io/control-plane",
-    )
-    control_plane_taints: tuple[str, ...] = ("node-role.kubernetes.io/master",)
-    versioned_kubelet_config_map: bool = True
     cri_socket_annotation: bool = True
-    config_api: str = "kubeadm.k8s.io/v1beta2"
-    cluster_admins_binding: bool = False
-    """ClusterRoleBinding kubeadm:cluster-admins."""
-    kubelet_skew: int = 2
+    config_api: str = "kubeadm.k8s.io/v1beta3"
 
-    @property
-    def kubelet_config_map(self) -> str:
-        return f"kubelet-config-1.{self.minor}" if self.versioned_kubelet_config_map else "kubelet-config"
-
-
-_CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
-_MASTER = "node-role.kubernetes.io/master"
-ROLE_KEYS = (_CONTROL_PLANE, _MASTER)
-"""The keys of the label and the taint of a control-plane node, in any version."""
 
 ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
-    ((21, 0), {"control_plane_labels": (_MASTER, _CONTROL_PLANE, NO_BALANCERS), "pod_infra_image_flag": True}),
-    (
-        (22, 0),
-        {
-            "apiserver_insecure_port": False,  # kubernetes#102121
-            "seccomp_profile": True,  # kubernetes#100234
-            "etcd_flags": (("experimental-initial-corrupt-check", "true"), ("snapshot-count", "10000")),  # #109076
-            "config_api": "kubeadm.k8s.io/v1beta3",
-        },
-    ),
-    (
-        (23, 0),
-        {
-            "scheduler_port": False,  # kubernetes#104157, #105034
-            "apiserver_shutdown": (  # kubernetes#101257
-                ("shutdown-delay-duration", "3s"),
-                ("shutdown-send-retry-after", "true"),
-            ),
-        },
-    ),
-    (
-        (24, 0),
-        {
-            "control_plane_labels": (_CONTROL_PLANE, NO_BALANCERS),
-            "control_plane_taints": (_MASTER, _CONTROL_PLANE),
-            "versioned_kubelet_config_map": False,
-            "helm": "3.12.3",
-        },
-    ),
-    (
-        (25, 0),
-        {
-            "control_plane_taints": (_CONTROL_PLANE,),
-            "etcd_liveness_path": "/health?exclude=NOSPACE&serializable=true",  # kubernetes#110744
-            "etcd_startup_path": "/health?serializable=false",
-            "etcd_flags": (  # kubernetes#111383
-                ("experimental-initial-corrupt-check", "true"),
-                ("experimental-watch-progress-notify-interval", "5s"),
-                ("snapshot-count", "10000"),
-            ),
-        },
-    ),
-    ((26, 0), {"container_runtime_flag": False}),  # kubernetes#112000
-    (
-        (27, 0),
-        {
-            "explicit_priority": True,  # kubernetes#114338
-            "apiserver_shutdown": (  # kubernetes#114925
-                ("shutdown-delay-duration", "3s"),
-                ("shutdown-send-retry-after", "true"),
-                ("shutdown-watch-termination-grace-period", "5s"),
-            ),
-        },
-    ),
-    ((28, 0), {"kubelet_skew": 3, "helm": "3.16.4"}),
-    (
-        (29, 0),
-        {
-            "apiserver_kubelet_client_organization": "kubeadm:cluster-admins",  # kubernetes#121837
-            "etcd_client_organization": "",  # kubernetes#119859, #120521
-            "admin_organization": "kubeadm:cluster-admins",
-            "super_admin": True,
-            "cluster_admins_binding": True,
-        },
-    ),
     ((30, 0), {"containerd": "2.0.14"}),
     (
         (31, 0),

@@ -50,7 +50,7 @@ def check_runtime(operator: Operator, version: str) -> None:
 
 def test_init_installs_the_runtime(operator: Operator, bare: leftovers.Snapshot) -> None:
     print(operator.init())
-    daemon_set = json.loads(web.manifest(OLD))["items"][0] | {"kind": "DaemonSet"}  # a drain leaves its pod running
+    daemon_set = json.loads(web.manifest())["items"][0] | {"kind": "DaemonSet"}  # a drain leaves its pod running
     del daemon_set["spec"]["replicas"]
     operator.kubectl("create", "-f", "-", stdin=json.dumps(daemon_set).encode())
     operator.kubectl("create", "service", "clusterip", web.NAME, "--tcp=8081")

@@ -1,10 +1,10 @@
-"""The oldest supported stack (bookworm, Kubernetes v1.20, etcd 3.4): a bootstrap and a blackout. Run in order."""
+"""The oldest supported stack (bookworm, Kubernetes v1.29, etcd 3.4): a bootstrap and a blackout. Run in order."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.lab import Lab
+from tests.lab import Lab, bundle
 from tests.lab.artifacts import OLDEST
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.operator import Operator
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "bookworm", OLDEST, 3, 1)
-    operator.build_from_file()
+    operator.build_from_file(bundle.ensure(OLDEST, etcd_suite="bookworm"))
     checks.deploy_echo(operator)
     return operator
 

@@ -228,7 +228,7 @@ def admin_tls_context(kubeconfig: str) -> ssl.SSLContext:
     cluster, user = document["clusters"][0]["cluster"], document["users"][0]["user"]
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    # With P-384, which OpenSSL can prefer, handshakes dominate a v1.20 API server's CPU time.
+    # With P-384, which OpenSSL can prefer, handshakes can dominate an API server's CPU time.
     context.set_ecdh_curve("prime256v1")  # Python 3.11.2 cannot select client-go's X25519
     with tempfile.TemporaryDirectory() as directory:
         pair = Path(directory, "admin.pem")

@@ -13,12 +13,11 @@ from tests.support.cluster.load import Available, Load
 from tests.support.cluster.operator import Operator
 
 NAME = "web"
-ROLES = ("control-plane", "master")
 
 
 def deploy(operator: Operator) -> None:
     """Deploy the workload and wait until its pods are available."""
-    operator.kubectl("apply", "-f", "-", stdin=manifest(operator.version), timeout=60)
+    operator.kubectl("apply", "-f", "-", stdin=manifest(), timeout=60)
     operator.kubectl("rollout", "status", f"deployment/{NAME}", "--timeout=180s", timeout=200)
 
 
@@ -36,7 +35,7 @@ def no_downtime(operator: Operator, what: str) -> Iterator[None]:
         assert 2 <= available.fewest <= 3
 
 
-def manifest(version: str) -> bytes:
+def manifest() -> bytes:
     """Return a Deployment of three pods that can run on any node, two of which must always be available."""
     labels = {"app": NAME}
     container = {
@@ -59,7 +58,7 @@ def manifest(version: str) -> bytes:
     pod = {
         "terminationGracePeriodSeconds": 1,
         # Do not tolerate every taint: a cordoned node has one too, so evicted pods would keep returning to it.
-        "tolerations": [{"key": f"node-role.kubernetes.io/{role}", "operator": "Exists"} for role in ROLES],
+        "tolerations": [{"key": "node-role.kubernetes.io/control-plane", "operator": "Exists"}],
         "topologySpreadConstraints": [spread],
         "containers": [container],
     }
@@ -74,7 +73,7 @@ def manifest(version: str) -> bytes:
         },
     }
     budget = {
-        "apiVersion": "policy/v1beta1" if version.startswith("v1.20.") else "policy/v1",
+        "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": {"name": NAME, "namespace": "default"},
         "spec": {"minAvailable": 2, "selector": {"matchLabels": labels}},

@@ -70,8 +70,6 @@ async def api_server(
         "--endpoint-reconciler-type=none",
         *flags,
     ]
-    if version.startswith("v1.20."):
-        argv.append("--insecure-port=0")
     user = ca.issue("kubefort", "system:masters")
     url = f"https://127.0.0.1:{port}"
     client = KubernetesClient([url], ca.certificate, user.certificate, user.key, SECONDS_PER_REQUEST)

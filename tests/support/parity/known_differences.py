@@ -45,6 +45,14 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     **_STARTUP,
     **_RESTARTED,
     ("kube-apiserver", "/container/args/shutdown-delay-duration"): _SHUTDOWN,
+    ("kube-apiserver", "/container/args/shutdown-send-retry-after"): _SHUTDOWN,
+    ("kube-apiserver", "/container/args/shutdown-watch-termination-grace-period"): _SHUTDOWN,
+    **{("kubelet", f"/{field}"): reason for field, reason in _GRACE_PERIODS.items()},
+    **{
+        ("object ConfigMap kubelet-config", f"/data/kubelet/{field}"): reason
+        for field, reason in {"serverTLSBootstrap": _VERIFIED, **_GRACE_PERIODS}.items()
+    },
+    ("object ClusterRoleBinding kubeadm:cluster-admins", ""): "kubeadm creates it outside its dry run",
     ("kube-controller-manager", "/container/args/allocate-node-cidrs"): (
         "with routed pods the coordinator gives each node its pod CIDR, and the agents route them"
     ),
@@ -61,6 +69,9 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("object DaemonSet kube-proxy", "/spec/template/spec/affinity"): "avoids hosts that run kube-proxy themselves",
     ("object DaemonSet kube-proxy", "/spec/template/metadata/annotations"): "a new endpoint recreates the pods",
     ("object DaemonSet kube-proxy", "/spec/template/spec/containers/0/resources"): "follows endpoints on a busy node",
+    (_COREDNS, "/spec/template/spec/affinity/podAntiAffinity/preferredDuringSchedulingIgnoredDuringExecution"): (
+        "also spreads the pods over racks"
+    ),
     (_COREDNS, "/spec/template/spec/tolerations"): "leaves an unreachable node after 30 s instead of 300",
     (_COREDNS, "/spec/template/spec/containers/0/readinessProbe/periodSeconds"): (
         "the first probe fails, so a shorter period makes DNS available 8 s sooner, also after a power failure"
@@ -71,48 +82,20 @@ _LATEST = 99
 
 BY_MINOR: dict[tuple[str, str], tuple[int, int, str]] = {
     # (what, path): first minor version, last minor version, reason
-    ("etcd", "/container/resources/requests/ephemeral-storage"): (
-        20,
-        20,
-        "a starting kubelet may reject the pod; kubeadm dropped the request in 1.20.8",
-    ),
-    ("etcd", "/container/args/experimental-initial-corrupt-check"): (
-        22,
-        23,
-        "detects data corruption; kubeadm backported it to patch releases newer than the packaged ones",
-    ),
-    ("kube-apiserver", "/container/args/shutdown-send-retry-after"): (23, _LATEST, _SHUTDOWN),
-    ("kube-apiserver", "/container/args/shutdown-watch-termination-grace-period"): (27, _LATEST, _SHUTDOWN),
-    ("kubelet", "/cgroupDriver"): (20, 20, "the kubelet and the runtime use the driver that suits the host's cgroups"),
-    ("object ConfigMap kubelet-config-1.20", "/data/kubelet/cgroupDriver"): (20, 20, "matches the kubelet's own file"),
-    **{
-        (f"object ConfigMap kubelet-config{suffix}", f"/data/kubelet/{field}"): (first, last, reason)
-        for suffix, first, last in (*((f"-1.{each}", each, each) for each in range(20, 24)), ("", 24, _LATEST))
-        for field, reason in (("serverTLSBootstrap", _VERIFIED), *(_GRACE_PERIODS.items() if first > 20 else ()))
-    },
-    **{("kubelet", f"/{field}"): (21, _LATEST, reason) for field, reason in _GRACE_PERIODS.items()},
-    ("kubelet.conf", "/server"): (20, 32, "a control-plane kubelet uses its local API server, as with kubeadm 1.33"),
+    ("kubelet.conf", "/server"): (29, 32, "a control-plane kubelet uses its local API server, as with kubeadm 1.33"),
     ("object ClusterRoleBinding kubeadm:apiserver-kubelet-client", ""): (
-        20,
+        29,
         34,
         "harmless, and needed after an upgrade",
-    ),
-    ("object ClusterRoleBinding kubeadm:cluster-admins", ""): (29, _LATEST, "kubeadm creates it outside its dry run"),
-    ("object ClusterRole system:coredns", "/rules"): (20, 21, "a newer CoreDNS in the bundle watches EndpointSlices"),
-    (_COREDNS, "/spec/template/spec/affinity"): (20, 24, "spreads the pods over hosts and racks"),
-    (_COREDNS, "/spec/template/spec/affinity/podAntiAffinity/preferredDuringSchedulingIgnoredDuringExecution"): (
-        25,
-        _LATEST,
-        "also spreads the pods over racks",
     ),
     # The comparison stops at the first key that kubeadm's own section lacks.
     **{
         (_KUBEADM_CONFIG[0], f"{_KUBEADM_CONFIG[1]}/apiServer{path}"): (first, last, "kubeadm must keep these flags")
         for path, first, last in (
-            ("/extraArgs/encryption-provider-config", 20, 29),
-            ("/extraArgs/profiling", 20, 29),
+            ("/extraArgs/encryption-provider-config", 29, 29),
+            ("/extraArgs/profiling", 29, 29),
             ("/extraArgs", 30, 30),
-            ("/extraVolumes", 20, 30),
+            ("/extraVolumes", 29, 30),
             ("", 31, _LATEST),
         )
     },

@@ -19,7 +19,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
 from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import Artifact
-from kubefort.model.versions import DEFAULT, NEWEST, parse, rules
+from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, parse, rules
 from kubefort_agent.components.kubelet import FLAGS_FILE, KUBELET_CONFIG
 from kubefort_agent.desired import resources
 from kubefort_agent.host import Host
@@ -100,7 +100,7 @@ def test_the_page_matches_the_code() -> None:
 
 
 @pytest.mark.parametrize("mode", RUN_MODES)
-@pytest.mark.parametrize("minor", range(20, NEWEST + 1))
+@pytest.mark.parametrize("minor", range(OLDEST, NEWEST + 1))
 def test_every_check_of_a_setting_passes(minor: int, mode: str) -> None:
     file, warnings = load(profile="cis", kubernetesVersion=f"v1.{minor}.2", components=in_mode(mode))
     assert failed_settings(file.cluster()) == set()
@@ -224,12 +224,11 @@ def test_errors_have_a_position(settings: dict[str, Any], path: str) -> None:
     assert path in error.split(": ")[1]
 
 
-@pytest.mark.parametrize(("minor", "api"), [(22, None), (23, "v1beta1"), (24, "v1beta1"), (25, "v1"), (37, "v1")])
-def test_pod_security_follows_the_version(minor: int, api: str | None) -> None:
-    found = render(load(profile="cis", kubernetesVersion=f"v1.{minor}.2")[0].cluster())
-    content = contents(found).get(hardening.ADMISSION_CONFIG)
-    assert ("admission-control-config-file" in cis.parse_flags(commands(found)[API])) == bool(api)
-    assert (content and yaml.safe_load(content)["plugins"][0]["configuration"]["apiVersion"].split("/")[1]) == api
+def test_pod_security_is_configured() -> None:
+    found = render(load(profile="cis")[0].cluster())
+    (plugin,) = yaml.safe_load(contents(found)[hardening.ADMISSION_CONFIG])["plugins"]
+    assert "admission-control-config-file" in cis.parse_flags(commands(found)[API])
+    assert plugin["configuration"]["apiVersion"] == "pod-security.admission.config.k8s.io/v1"
 
 
 def test_turning_the_profile_on_restarts_what_changes() -> None:

@@ -72,7 +72,7 @@ def test_each_stage_includes_the_previous_one(node: Node) -> None:
 
 
 @pytest.mark.parametrize("node", [CP1, W1])
-@pytest.mark.parametrize("version", ["v1.20.2", "v1.30.0", "v1.36.2", "v1.40.0"])
+@pytest.mark.parametrize("version", ["v1.29.4", "v1.30.0", "v1.36.2", "v1.40.0"])
 def test_resources_are_deterministic_with_unique_keys(node: Node, version: str) -> None:
     spec = make_spec(make_cluster(version, vip=VIP), node, vip_keys=KEYS)
     found = keys(spec)
@@ -149,8 +149,7 @@ def test_kubeconfigs_of_a_control_plane_host_use_its_own_api_server() -> None:
 def test_super_admin_is_on_the_first_host_only() -> None:
     first = keys(make_spec())
     later = keys(make_spec(node=CP2, etcd=EXISTING))
-    old = keys(make_spec(make_cluster("v1.28.0")))
-    assert ["kubeconfig super-admin.conf" in found for found in (first, later, old)] == [True, False, False]
+    assert ["kubeconfig super-admin.conf" in found for found in (first, later)] == [True, False]
 
 
 def peer_routes(found: tuple[Resource, ...]) -> list[tuple[str, str]]:

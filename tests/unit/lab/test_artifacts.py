@@ -102,7 +102,7 @@ def test_a_tampered_download_is_an_error_and_is_not_cached(official: Path) -> No
 @pytest.mark.usefixtures("site")
 def test_without_official_downloads_only_packaged_versions_are_available() -> None:
     assert artifacts.sources() == ("packages",)
-    assert [artifacts.minor(each) for each in artifacts.every_minor()] == [*range(20, 26), *range(29, 35)]
+    assert [artifacts.minor(each) for each in artifacts.every_minor()] == [*range(29, 35)]
     assert (artifacts.every_minor()[0], artifacts.every_minor()[-1]) == (artifacts.OLDEST, artifacts.CURRENT)
     with pytest.raises(LabError, match=re.escape(artifacts.CURRENT)):
         artifacts.fetch_binaries(VERSION)

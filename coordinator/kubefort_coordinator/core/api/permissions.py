@@ -18,6 +18,7 @@ from kubefort.model import bgp, document
 from kubefort.model.access import OperatorRole
 from kubefort.model.cluster import WORKER
 from kubefort.model.operation import RolloutOptions
+from kubefort.model.versions import FORMER_ROLE_KEY, ROLE_KEY
 
 from kubefort_coordinator.core.api.access import ACCESS
 from kubefort_coordinator.core.context import Coordinator
@@ -53,7 +54,6 @@ OPERATOR_TYPES: Mapping[str, str] = {
 }
 
 _FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionErrors")
-_CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master")
 
 
 def role_for_request(method: str, request: Any, coordinator: Coordinator) -> OperatorRole:
@@ -166,4 +166,4 @@ def _needs_admin(labels: Mapping[str, str | None], records: Records, name: str =
 
 def is_privileged_label(key: str) -> bool:
     """Return whether pods select this label to run only on trusted nodes."""
-    return key in _CONTROL_PLANE_LABELS or key.partition("/")[0].endswith("node-restriction.kubernetes.io")
+    return key in (ROLE_KEY, FORMER_ROLE_KEY) or key.partition("/")[0].endswith("node-restriction.kubernetes.io")

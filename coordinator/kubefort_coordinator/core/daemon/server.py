@@ -25,7 +25,6 @@ from kubefort_coordinator.core.daemon.server_certificate import ServerCertificat
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Controller
 from kubefort_coordinator.core.operations.registry import operation_types
-from kubefort_coordinator.core.operations.upgrade import kube_proxy_gc
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.util import memory
 
@@ -34,7 +33,6 @@ LOG = log.get("server")
 CONTROLLERS: Mapping[str, Controller] = {
     "scheduler": lambda coordinator, runner: scheduler.run(coordinator, runner),
     "cordons": lambda coordinator, _: cordon.run(coordinator),
-    "kube-proxy-pods": lambda coordinator, _: kube_proxy_gc.run(coordinator),
 }
 """The controllers of the core."""
 

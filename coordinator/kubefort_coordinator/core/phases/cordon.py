@@ -9,13 +9,11 @@ from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
 from kubefort.model.rollout_defaults import DRAIN_TIMEOUT_S
-from kubefort.model.versions import parse
 from kubefort.system import log
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import version_of
 from kubefort_coordinator.core.state.records import Cordon, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
 
@@ -118,9 +116,7 @@ async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSetting
     if timed_out and settings.on_timeout == "delete":
         return _first(await drain.delete(kubernetes, pods))
     require_evictable(name, pods, settings)
-    record = coordinator.records.require_cluster()
-    oldest = min(parse(version_of(record, each)) for each in coordinator.hosts.control_planes())
-    waits = await drain.evict(kubernetes, pods, oldest)
+    waits = await drain.evict(kubernetes, pods)
     if timed_out:
         coordinator.timers.reset("drain", name)
         instead = "" if settings.scheduled else ", or pass --on-drain-timeout=delete or =ignore"

@@ -17,7 +17,6 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.fixes import Fix
 from kubefort.model.health import Problem, Reason
-from kubefort.model.versions import parse, rules
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -66,7 +65,7 @@ def wanted(coordinator: Coordinator, cluster: Cluster | None = None) -> dict[Obj
     cluster, found = cluster or coordinator.records.require_cluster().in_effect, list[Object]()
     with contextlib.suppress(InvalidInput):  # the bundle is missing
         found = addon_objects(cluster, coordinator.publisher.artifacts())
-    found += rbac(rules(parse(cluster.kubernetes_version)))
+    found += rbac()
     taken = {ref.identity for each in ADDON_TABLE.all(coordinator.records) for ref in each.objects}
     return {ref: each for each in found if (ref := ref_of(each)).identity not in taken}
 

@@ -20,7 +20,7 @@ _NOT_COMPARED = ("metadata", "image", "clusterIP")
 """Labels and annotations merge, images have their own check, and the address stays."""
 _DEFAULT_PROBE_PERIOD_S = 10
 _FORMER_GRANTS = {("get", "", "nodes")}
-"""What kubeadm granted CoreDNS before 1.26."""
+"""What kubeadm granted CoreDNS before 1.26. The grant stays if kubeadm's upgrades skipped the add-on."""
 
 
 def require_kept(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> None:

@@ -18,7 +18,6 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import Problem, Reason
 from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments
-from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import clocks, host_health
@@ -48,8 +47,6 @@ STEP_TITLES: dict[KeyStep, str] = {
     "use": "Switch to the new keys",
     "drop": "Stop trusting the old keys",
 }
-PROJECTED_TOKENS = 21
-"""The first minor version in which pods get tokens that expire."""
 
 
 def resolve(arguments: RotateArguments, coordinator: Coordinator) -> RotateArguments:
@@ -120,12 +117,6 @@ def _check_cluster(arguments: RotateArguments, coordinator: Coordinator) -> None
         raise Refused(
             "cannot rotate the encryption key: Secrets are not encrypted at rest in this cluster",
             "check `encryptionAtRest` in cluster.yaml",
-        )
-    if "service-account" in arguments.keys and parse(record.cluster.kubernetes_version).minor < PROJECTED_TOKENS:
-        raise Refused(
-            f"cannot rotate the service account key: in {record.cluster.kubernetes_version}, pod tokens are never "
-            "refreshed, so pods would lose API access",
-            f"upgrade to v1.{PROJECTED_TOKENS} or newer first",
         )
     if record.upgrade is not None and not record.upgrade.done:
         raise Refused(f"the upgrade to {record.upgrade.new} is not finished", "run `kfctl upgrade status`")

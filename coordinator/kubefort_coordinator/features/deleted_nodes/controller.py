@@ -55,7 +55,7 @@ def seen(node: Object) -> Seen:
 class Controller:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator, self._wake = coordinator, asyncio.Event()
-        self._nodes = Mirror(("/api/v1/nodes",), seen, self._wake.set)
+        self._nodes = Mirror("/api/v1/nodes", seen, self._wake.set)
         self._known: dict[tuple[str, float], Seen] = {}  # by the host's name and the time of its enrolment
 
     async def run(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
 
 from kubefort.model import fixes
@@ -11,7 +10,7 @@ from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line
 
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.util.text import argument
 
 MAX_SERVICES = 50
@@ -61,15 +60,11 @@ async def _unavailable(api: KubernetesClient, namespace: str, name: str) -> str:
     """Return why a Service cannot answer, or ""."""
     if (service := await api.get("Service", name, namespace)) is None:
         return "does not exist"
-    with contextlib.suppress(ApiError):  # before 1.21
-        slices = await api.list("EndpointSlice", namespace, "discovery.k8s.io/v1", f"kubernetes.io/service-name={name}")
-        ready = (
-            one.get("conditions", {}).get("ready") is not False
-            for each in slices
-            for one in each.get("endpoints") or ()
-        )
-        return "" if service["spec"].get("type") == "ExternalName" or any(ready) else "has no ready pod"
-    return ""
+    slices = await api.list("EndpointSlice", namespace, "discovery.k8s.io/v1", f"kubernetes.io/service-name={name}")
+    ready = (
+        one.get("conditions", {}).get("ready") is not False for each in slices for one in each.get("endpoints") or ()
+    )
+    return "" if service["spec"].get("type") == "ExternalName" or any(ready) else "has no ready pod"
 
 
 def _webhooks(namespace: str, name: str, why: str, users: dict[tuple[str, str], bool]) -> Problem:

@@ -13,7 +13,6 @@ from math import inf
 
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.model.versions import parse
 from kubefort.system import log
 
 from kubefort_coordinator.core.clients.kubernetes import scheduling
@@ -91,7 +90,7 @@ class Controller:
         all_open = all(each.is_open for each in nodes.values() if each.suits)
         self._short_since = inf if is_steady else min(self._short_since, coordinator.monotonic() if all_open else inf)
         is_wanted = dns_placement.needs_budget(nodes) and coordinator.monotonic() - self._short_since < SHORT_S
-        await _keep_budget(api, template, parse(record.cluster.kubernetes_version).minor, is_wanted=is_wanted)
+        await _keep_budget(api, template, is_wanted=is_wanted)
         if coordinator.hosts.are_busy() or not is_steady or rollout_status(deployment):
             return False
         if await self._update(api, deployment, len(nodes)):
@@ -166,9 +165,9 @@ async def _relabel(api: KubernetesClient, pod: Object, old: str, new: str, owner
     await api.patch("Pod", metadata["name"], {"metadata": changes | {"uid": metadata["uid"]}}, SYSTEM)
 
 
-async def _keep_budget(api: KubernetesClient, template: Object, minor: int, *, is_wanted: bool) -> None:
+async def _keep_budget(api: KubernetesClient, template: Object, *, is_wanted: bool) -> None:
     """Create or delete Kubefort's budget. The owner's own has priority: a pod with two budgets cannot be evicted."""
-    ours = disruption_budget(minor)
+    ours = disruption_budget()
     budgets = await api.list(ours["kind"], SYSTEM, ours["apiVersion"])
     selectors = {each["metadata"]["name"]: each["spec"].get("selector") for each in budgets}
     names = {

@@ -11,7 +11,6 @@ import asyncio
 from math import inf
 
 from kubefort.errors import KubefortError
-from kubefort.model.versions import parse
 from kubefort.system import log
 from kubefort.system.reachability import is_reachable
 
@@ -119,8 +118,8 @@ class Controller:
             return AGAIN_S
         if not is_agreed(testimony):
             return RETRY_S
-        gone, minor = {*self._vanished, *self._dead}, parse(cluster.kubernetes_version).minor
-        now, pods = await asyncio.gather(_renewal(api, name), endpoints.removable_on(api, name, gone, minor))
+        gone = {*self._vanished, *self._dead}
+        now, pods = await asyncio.gather(_renewal(api, name), endpoints.removable_on(api, name, gone))
         if now != renewed or coordinator.sessions.answers(name):
             return AGAIN_S
         if self._blocker() or not self._watched():

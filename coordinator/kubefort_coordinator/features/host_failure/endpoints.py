@@ -36,8 +36,7 @@ def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collecti
         for endpoint in each.get("endpoints") or ():
             if (endpoint.get("conditions") or {}).get("ready") is not False:
                 backed[namespace, (endpoint.get("targetRef") or {}).get("name", "")].add(service)
-                node = endpoint.get("nodeName") or (endpoint.get("topology") or {}).get("kubernetes.io/hostname")
-                served |= set() if node in silent else {service}
+                served |= set() if endpoint.get("nodeName") in silent else {service}
     return [
         pod
         for pod in pods
@@ -46,13 +45,12 @@ def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collecti
     ]
 
 
-async def removable_on(api: KubernetesClient, node: str, silent: Collection[str], minor: int) -> list[Object]:
-    """Return `removable` for a node. `minor` is the cluster's Kubernetes version. Raises the client's errors."""
+async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]) -> list[Object]:
+    """Return `removable` for a node. Raises the client's errors."""
     cached = urlencode({"fieldSelector": f"spec.nodeName={node}", "resourceVersion": "0"})  # etcd would scan all pods
     pods = (await api.request("GET", f"/api/v1/pods?{cached}")).get("items") or []
-    version = "discovery.k8s.io/v1" if minor >= 21 else "discovery.k8s.io/v1beta1"
     namespaces = {pod["metadata"]["namespace"] for pod in pods}
-    lists = await asyncio.gather(*(api.list("EndpointSlice", each, version) for each in namespaces))
+    lists = await asyncio.gather(*(api.list("EndpointSlice", each, "discovery.k8s.io/v1") for each in namespaces))
     return removable(pods, (each for found in lists for each in found), {node, *silent})
 
 

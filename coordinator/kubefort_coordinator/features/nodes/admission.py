@@ -119,7 +119,7 @@ async def _try(api: KubernetesClient, pod: Object) -> Refusal | None:
 
 async def is_inconclusive(api: KubernetesClient, refusal: Refusal) -> bool:
     """Return whether a dry run failed only because it was one, or because its pod or its namespace is going away."""
-    if refusal.reason == "BadRequest":  # before 1.22, a webhook could be declared not to support dry runs
+    if refusal.reason == "BadRequest":  # a webhook that was created before 1.22 can still refuse dry runs
         listed = [each for kind in _WEBHOOKS for each in await api.list(kind, "", "admissionregistration.k8s.io/v1")]
         webhooks = (one for each in listed for one in each.get("webhooks") or ())
         return any(each.get("sideEffects") in ("Some", "Unknown") for each in webhooks)

@@ -9,7 +9,6 @@ from contextlib import suppress
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
-from kubefort.model.versions import parse
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
@@ -84,10 +83,9 @@ async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> l
     pods, is_complete = await _read_pods(api, step.hosts, (end - clock()) / 2)
     evicted = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
     recreated = [] if settings.ignore_admission_errors else pods if step.maintenance else evicted
-    version = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
     verdicts, (refused, unknown) = await asyncio.gather(
         admission.check(api, admission.replaceable(recreated), end - clock()),
-        _try_evictions(api, [] if stays else evicted, drain.eviction_api(version), end - clock()),
+        _try_evictions(api, [] if stays else evicted, end - clock()),
     )
     irreplaceable = _by_reason((each, refusal.message) for each, refusal in verdicts.refused)
     then = f"will wait {settings.timeout_s:.0f} s, and then {_AT_TIMEOUT[settings.on_timeout]}"
@@ -138,7 +136,7 @@ def _lost(pods: Iterable[Object], settings: DrainSettings) -> Iterator[str]:
 
 
 async def _try_evictions(
-    api: KubernetesClient, pods: Iterable[Object], api_version: str, total_s: float
+    api: KubernetesClient, pods: Iterable[Object], total_s: float
 ) -> tuple[list[tuple[str, list[Object]]], list[Object]]:
     """Return the pods whose eviction is refused, by reason, and those without an answer."""
 
@@ -149,7 +147,7 @@ async def _try_evictions(
         pod = groups[name][0]
         metadata = {key: pod["metadata"][key] for key in ("name", "namespace")}
         # Some webhooks look for the dry run in the request, and others in the Eviction.
-        wanted = {"apiVersion": api_version, "kind": "Eviction", "metadata": metadata}
+        wanted = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
         refusal = await api.dry_run(wanted | {"deleteOptions": {"dryRun": ["All"]}})
         return "" if refusal is None or await admission.is_inconclusive(api, refusal) else refusal.message
 

@@ -9,7 +9,7 @@ from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import LabelArguments, NodeChange
-from kubefort.model.versions import ROLE_KEYS
+from kubefort.model.versions import ROLE_KEY
 
 from kubefort_coordinator.core.checks import bgp_peers
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
@@ -71,11 +71,10 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
             f"cannot change the taint {out_of_service.KEY}: {arguments.host} is fenced",
             f"power on {arguments.host}; the taint is removed when the host is back",
         )
-    reserved = sorted(labels.keys() & ROLE_KEYS)
-    if reserved and coordinator.records.require_host(arguments.host).role == CONTROL_PLANE:
+    if ROLE_KEY in labels and coordinator.records.require_host(arguments.host).role == CONTROL_PLANE:
         raise Refused(
-            f"cannot change the label {', '.join(reserved)}: it marks {arguments.host} as a control-plane node",
-            f"to run pods on it, remove the taint instead: kfctl node taint {arguments.host} {reserved[0]}-",
+            f"cannot change the label {ROLE_KEY}: it marks {arguments.host} as a control-plane node",
+            f"to run pods on it, remove the taint instead: kfctl node taint {arguments.host} {ROLE_KEY}-",
         )
     if change.labels:
         host = coordinator.records.require_host(arguments.host)

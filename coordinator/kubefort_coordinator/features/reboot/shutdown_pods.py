@@ -23,9 +23,9 @@ AFTER_BOOT_S = 900.0
 """For this long after a host has booted or vanished, the pods are listed at every poll."""
 IDLE_INTERVAL_S = 3600.0
 
-_REASONS = ("Shutdown", "Terminated", "NodeShutdown")
-"""status.reason from the kubelet's shutdown manager (pkg/kubelet/nodeshutdown): "Shutdown" in 1.21, and since 1.22
-"Terminated" for a pod that it stopped and "NodeShutdown" for one that it did not admit."""
+_REASONS = ("Terminated", "NodeShutdown")
+"""status.reason from the kubelet's shutdown manager (pkg/kubelet/nodeshutdown): "Terminated" for a pod that it
+stopped, and "NodeShutdown" for one that it did not admit."""
 _REPLACING = (("apps/v1", "ReplicaSet"), ("v1", "ReplicationController"))
 _ENDED = "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown"
 

@@ -22,7 +22,6 @@ from kubefort.model import bgp, host_files
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
-from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
@@ -516,7 +515,7 @@ class RemoveCoreComponents(Phase):
                 ("ConfigMap", "kube-proxy", "kube-system", "v1"),
             ]
         if old.dns != "none" and new.dns == "none":
-            budget = disruption_budget(parse(old.kubernetes_version).minor)
+            budget = disruption_budget()
             doomed += [
                 (budget["kind"], budget["metadata"]["name"], "kube-system", budget["apiVersion"]),
                 ("Deployment", "coredns", "kube-system", "apps/v1"),

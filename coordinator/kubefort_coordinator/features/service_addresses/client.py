@@ -17,8 +17,7 @@ from kubefort_coordinator.core.clients.kubernetes.watch import key_of
 
 MANAGER = "kubefort-load-balancer"
 """The field manager of the statuses that Kubefort writes, and the source of its Events."""
-SLICE_PATHS = ("/apis/discovery.k8s.io/v1/endpointslices", "/apis/discovery.k8s.io/v1beta1/endpointslices")
-"""Kubernetes 1.20 has only the second."""
+SLICE_PATH = "/apis/discovery.k8s.io/v1/endpointslices"
 
 _REQUESTS = (
     ADDRESSES_ANNOTATION,
@@ -117,8 +116,7 @@ def service_of(found: Object) -> Service | None:
     if spec.get("type") != "LoadBalancer" and not own_status:
         return None
     annotations = metadata.get("annotations") or {}
-    # Kubernetes 1.20 has no ipFamilies.
-    families = spec.get("ipFamilies") or ("IPv6" if ":" in spec.get("clusterIP", "") else "IPv4",)
+    families = spec.get("ipFamilies") or ("IPv4",)  # a Service that has become an ExternalName has none
     local = spec.get("externalTrafficPolicy") == "Local"
     requested_in = next((name for name in _REQUESTS if annotations.get(name, "").strip()), ADDRESSES_ANNOTATION)
     claims = (name for name in sorted(annotations) if name.startswith(_CLAIMS) and name not in _REQUESTS + _SHARING)
@@ -165,7 +163,7 @@ def endpoints_of(found: Object) -> Endpoints:
     metadata, ready, unready = found["metadata"], set[str](), set[str]()
     for each in found.get("endpoints") or ():
         conditions = each.get("conditions") or {}
-        if node := each.get("nodeName") or (each.get("topology") or {}).get("kubernetes.io/hostname"):
+        if node := each.get("nodeName"):
             if conditions.get("ready") is not False:
                 ready.add(node)
             elif conditions.get("serving") or not conditions.get("terminating"):

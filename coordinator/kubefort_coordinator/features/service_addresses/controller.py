@@ -71,8 +71,8 @@ class _Controller:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._wake, self._decided = asyncio.Event(), asyncio.Event()
-        self._services = Mirror(("/api/v1/services",), api.service_of, self._wake.set)
-        self._nodes = Mirror(("/api/v1/nodes",), api.node_of, self._wake.set)
+        self._services = Mirror("/api/v1/services", api.service_of, self._wake.set)
+        self._nodes = Mirror("/api/v1/nodes", api.node_of, self._wake.set)
         self._slices: Mirror[Endpoints] | None = None
         self._local: frozenset[str] = frozenset()
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -164,7 +164,7 @@ class _Controller:
                 summary = api.endpoints_of(found)
                 return summary if summary.service in local and (summary.ready or summary.unready) else None
 
-            slices = self._slices = Mirror(api.SLICE_PATHS, summarize, self._wake.set, labels)
+            slices = self._slices = Mirror(api.SLICE_PATH, summarize, self._wake.set, labels)
             self._start("slices", lambda: slices.run(self._coordinator.kubernetes))
 
     async def _write(self) -> None:

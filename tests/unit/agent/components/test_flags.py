@@ -22,15 +22,6 @@ def mounts(made: Component) -> dict[str, str]:
     return {mount.name: mount.mount_path for mount in made.mounts}
 
 
-@pytest.mark.parametrize(
-    ("name", "flag", "last"),
-    [(API, "insecure-port", 21), (MANAGER, "port", 22), (SCHEDULER, "port", 22)],
-)
-def test_insecure_port_flags_are_dropped_with_the_ports(name: str, flag: str, last: int) -> None:
-    having = [minor for minor in range(20, 38) if flags(name, make_context(f"v1.{minor}.0")).get(flag) == "0"]
-    assert having == list(range(20, last + 1))
-
-
 # Observed with 1.36: each of these flags makes the binary exit.
 FATAL = {
     API: {"insecure-port", "insecure-bind-address", "kubelet-https", "cloud-provider", "cloud-config", "logtostderr"},
@@ -40,7 +31,7 @@ FATAL = {
 
 
 @pytest.mark.parametrize("name", FATAL)
-@pytest.mark.parametrize("version", ["v1.24.0", "v1.36.2", "v1.37.0", "v1.40.0"])
+@pytest.mark.parametrize("version", ["v1.29.0", "v1.36.2", "v1.37.0", "v1.40.0"])
 def test_flags_rejected_by_newer_versions_are_not_set(name: str, version: str) -> None:
     assert not set(flags(name, make_context(version))) & FATAL[name]
 
@@ -48,8 +39,6 @@ def test_flags_rejected_by_newer_versions_are_not_set(name: str, version: str) -
 @pytest.mark.parametrize(
     ("version", "expected"),
     [
-        ("v1.20.2", {"snapshot-count": "10000"}),
-        ("v1.22.0", {"snapshot-count": "10000", "experimental-initial-corrupt-check": "true"}),
         (
             "v1.33.1",
             {

@@ -31,8 +31,6 @@ def unit(context: Context) -> Unit:
 @pytest.mark.parametrize(
     ("version", "runtime"),
     [
-        ("v1.20.2", {"container-runtime", "container-runtime-endpoint"}),
-        ("v1.25.0", {"container-runtime", "container-runtime-endpoint", "pod-infra-container-image"}),
         ("v1.33.0", {"container-runtime-endpoint", "pod-infra-container-image"}),
         ("v1.34.0", {"pod-infra-container-image"}),
         ("v1.36.2", set()),
@@ -44,7 +42,7 @@ def test_flags_by_version(version: str, runtime: set[str]) -> None:
     assert (made["hostname-override"], made["node-ip"]) == ("w1", "10.30.0.21")
 
 
-@pytest.mark.parametrize("version", ["v1.27.0", "v1.35.6", "v1.36.2", "v1.39.0"])
+@pytest.mark.parametrize("version", ["v1.29.0", "v1.35.6", "v1.36.2", "v1.39.0"])
 def test_flags_rejected_by_newer_kubelets_are_not_set(version: str) -> None:
     gone = {"container-runtime", "network-plugin"}
     gone |= {"pod-infra-container-image"} if version > "v1.35" else set()
@@ -54,7 +52,6 @@ def test_flags_rejected_by_newer_kubelets_are_not_set(version: str) -> None:
 @pytest.mark.parametrize(
     ("node", "version", "taints"),
     [
-        (CP1, "v1.20.2", "node-role.kubernetes.io/master=:NoSchedule"),
         (CP1, "v1.36.2", "node-role.kubernetes.io/control-plane=:NoSchedule"),
         (W1, "v1.36.2", None),
         (

@@ -39,8 +39,7 @@ def test_flag_keeps_swap_too() -> None:
 @pytest.mark.parametrize(
     ("version", "fields", "periods", "delay"),
     [
-        ("v1.21.2", {}, ("30s", "10s"), 30),
-        ("v1.20.3", {}, (None, None), 0),
+        ("v1.29.4", {}, ("30s", "10s"), 30),
         ("v1.34.3", {"shutdownGracePeriod": "6s"}, ("6s", "2s"), 6),
         ("v1.34.3", {"shutdownGracePeriod": "2m"}, ("2m", "10s"), 120),
         ("v1.34.3", {"shutdownGracePeriod": "0s"}, ("0s", None), 0),

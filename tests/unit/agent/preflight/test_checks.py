@@ -130,7 +130,7 @@ async def test_missing_binaries_are_reported_with_their_package(
 
 
 async def test_conntrack_is_required_only_by_old_versions(host: Host) -> None:
-    old = msgspec.structs.replace(WORKER, cluster=Cluster("v1.20.2"))
+    old = msgspec.structs.replace(WORKER, cluster=Cluster("v1.29.4"))
     assert named(await binary_checks.existing(host, old))["FileExisting-conntrack"].severity == "error"
     assert "FileExisting-conntrack" not in named(await binary_checks.existing(host, WORKER))
 

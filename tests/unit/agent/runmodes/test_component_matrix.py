@@ -68,7 +68,7 @@ def test_each_run_mode_replaces_the_others(name: str, mode: RunMode) -> None:
 
 
 @pytest.mark.parametrize("name", COMPONENTS)
-@pytest.mark.parametrize("version", ["v1.20.2", "v1.36.2"])
+@pytest.mark.parametrize("version", ["v1.29.4", "v1.36.2"])
 def test_unit_runs_the_bundled_binary_with_the_pod_arguments(name: str, version: str) -> None:
     made = context(version)
     wanted = component(name, made)

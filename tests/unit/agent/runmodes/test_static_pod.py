@@ -31,7 +31,7 @@ def container(name: str, version: str = "v1.36.2", **cluster: Any) -> dict[str, 
 
 
 @pytest.mark.parametrize("name", COMPONENTS)
-@pytest.mark.parametrize("version", ["v1.20.2", "v1.28.0", "v1.36.2", "v1.38.0"])
+@pytest.mark.parametrize("version", ["v1.29.4", "v1.36.2", "v1.38.0"])
 def test_pod_manifest(name: str, version: str) -> None:
     document = pod(name, version)
     assert document["metadata"]["labels"] == {"component": name, "tier": "control-plane"}
@@ -64,18 +64,16 @@ def test_probes_name_their_port_since_1_34(name: str, version: str) -> None:
         assert made["startupProbe"]["httpGet"]["port"] == port
 
 
-def test_priority_and_seccomp_by_version() -> None:
-    old, middle, new = (pod("etcd", version)["spec"] for version in ("v1.21.0", "v1.22.0", "v1.27.0"))
-    assert "securityContext" not in old
-    assert middle["securityContext"] == {"seccompProfile": {"type": "RuntimeDefault"}}
-    assert "priority" not in middle
-    assert new["priority"] == 2_000_001_000
+def test_priority_and_seccomp_profile() -> None:
+    spec = pod("etcd", "v1.29.4")["spec"]
+    assert spec["securityContext"] == {"seccompProfile": {"type": "RuntimeDefault"}}
+    assert spec["priority"] == 2_000_001_000
 
 
 @pytest.mark.parametrize(
     ("name", "version", "readiness"),
     [
-        ("kube-apiserver", "v1.20.2", "/readyz"),
+        ("kube-apiserver", "v1.29.4", "/readyz"),
         ("kube-controller-manager", "v1.36.2", None),
         ("kube-scheduler", "v1.31.0", None),
         ("kube-scheduler", "v1.32.0", "/readyz"),

@@ -13,7 +13,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
 from kubefort.kubeadm.flags import HOST_ADDRESS
 from kubefort.model.cluster import Volume
-from kubefort.model.versions import ROLE_KEYS
+from kubefort.model.versions import FORMER_ROLE_KEY, ROLE_KEY
 
 from tests.support.kfctl.kubeadm import found
 from tests.support.kubeadm.cases import fragment
@@ -56,7 +56,7 @@ def test_endpoint_is_preserved(configured: str, endpoint: str, balancer: str) ->
     assert (file.endpoint, file.load_balancer) == (endpoint, balancer)
 
 
-@pytest.mark.parametrize(("key", "workloads"), [("gpu", True), *((key, False) for key in ROLE_KEYS)])
+@pytest.mark.parametrize(("key", "workloads"), [("gpu", True), (ROLE_KEY, False), (FORMER_ROLE_KEY, False)])
 def test_a_control_plane_without_its_taint_goes_on_running_workloads(key: str, workloads: bool) -> None:
     state = found()
     for node in state.nodes:

@@ -144,7 +144,6 @@ def test_field_without_an_equivalent_is_reported(changes: dict[str, Any]) -> Non
         {"etcd": {"local": {"extraArgs": {"wal-dir": "/wal"}}}},
         {"etcd": {"external": {"endpoints": ["https://10.0.0.21:2379"], "certFile": "/etc/etcd/client.pem"}}},
         {"apiServer": {"extraArgs": {"secure-port": "443"}}},
-        {"dns": {"type": "kube-dns"}},
     ],
 )
 def test_field_that_cannot_be_dropped_is_refused(changes: dict[str, Any]) -> None:

@@ -142,7 +142,7 @@ def test_a_site_that_never_answers_is_asked_once(monkeypatch: pytest.MonkeyPatch
         ended.set()
 
 
-@pytest.mark.parametrize("wanted", ["v1.99", "v1.19", "v2.1", "1.036", "v1"])
+@pytest.mark.parametrize("wanted", ["v1.99", "v1.28", "v2.1", "1.036", "v1"])
 def test_an_unknown_minor_version_is_rejected(site: Site, wanted: str) -> None:
     with pytest.raises(InvalidInput):
         site.patches([]).resolve(wanted)
@@ -253,7 +253,7 @@ def test_a_cluster_on_any_patch_matches_a_file_with_its_minor_version(text: str,
     assert loader.parse(content, "cluster.yaml", Cluster(runs) if runs else None)[0].kubernetes_version == expected
 
 
-@pytest.mark.parametrize(("text", "code"), [("v1.36", 0), ("v1.35", 1), ("v1.19", 1)])
+@pytest.mark.parametrize(("text", "code"), [("v1.36", 0), ("v1.35", 1), ("v1.28", 1)])
 def test_validate_compares_the_minor_version_with_the_bundle(
     kfctl: Kfctl, tmp_path: Path, text: str, code: int
 ) -> None:

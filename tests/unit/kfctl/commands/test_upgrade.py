@@ -95,7 +95,7 @@ def test_plan_for_current_version_has_nothing_to_do(kfctl: Kfctl, fake: FakeCoor
 
 
 def test_only_newer_bundles_are_targets() -> None:
-    found = targets(parse("v1.35.6"), ["v1.37.0", "v1.36.2", "v1.35.6", "v1.35.7", "v1.20.2"])
+    found = targets(parse("v1.35.6"), ["v1.37.0", "v1.36.2", "v1.35.6", "v1.35.7", "v1.29.4"])
     assert [version for version, _ in found] == ["v1.35.7", "v1.36.2", "v1.37.0"]
     assert [bool(why) for _, why in found] == [False, False, True]
 

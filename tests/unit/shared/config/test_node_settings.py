@@ -144,6 +144,6 @@ def test_changes_on_a_running_host(old: dict[str, Any], new: dict[str, Any], ref
 
 
 def test_upgrade_drops_and_names_removed_feature_gates() -> None:
-    cluster = Cluster("v1.21.2", kubelet={"featureGates": {"DynamicKubeletConfig": True, "MemoryQoS": True}})
+    cluster = Cluster("v1.29.4", kubelet={"featureGates": {"KubeletPodResources": True, "MemoryQoS": True}})
     assert in_version(cluster, "v1.30.3").kubelet == {"featureGates": {"MemoryQoS": True}}
-    assert (len(unknown(cluster, "v1.21.2")), len(unknown(cluster, "v1.30.3"))) == (0, 1)
+    assert (len(unknown(cluster, "v1.29.4")), len(unknown(cluster, "v1.30.3"))) == (0, 1)

@@ -22,7 +22,7 @@ BOTH = ("10.244.0.0/16", "fd00:1::/56")
 SETTINGS = [
     ({"kubernetes_version": "latest"}, "error: kubernetesVersion: 'latest'"),
     ({"kubernetes_version": "1.36.2"}, 'error: kubernetesVersion: "1.36.2" must start with "v": v1.36.2'),
-    ({"kubernetes_version": "v1.19.9"}, "error: kubernetesVersion: Kubernetes v1.19.9 is older than v1.20"),
+    ({"kubernetes_version": "v1.28.15"}, "error: kubernetesVersion: Kubernetes v1.28.15 is older than v1.29"),
     ({"kubernetes_version": "v1.38.0"}, "warning: kubernetesVersion: v1.38.0"),
     ({"kubernetes_version": "v1.39.0"}, "warning: kubernetesVersion: v1.39.0 is newer"),
     ({"name": "two\nlines"}, "error: name: "),
@@ -80,10 +80,6 @@ SETTINGS = [
         {"components": {"etcd": ComponentSettings(run_mode="docker", patch={"spec": {}})}},
         "warning: components.etcd.patch: ignored",
     ),
-    (
-        {"kubernetes_version": "v1.20.2", "pod_subnets": BOTH, "service_subnets": ("10.96.0.0/16", "fd00:2::/112")},
-        "error: podSubnets: dual-stack requires Kubernetes 1.21",
-    ),
     ({"pod_network": "external", "pod_tunnel": "always"}, "error: podTunnel: always requires"),
     ({"pod_network": "manifest"}, "error: podNetwork: manifest requires podNetworkManifests"),
     ({"pod_network_manifests": ("a.yaml",)}, "warning: podNetworkManifests: ignored"),
@@ -117,7 +113,7 @@ ACCEPTED = [
     {"load_balancer": "nginx", "load_balancer_port": 16443},
     {"pod_subnets": ("10.244.0.0/16", "fd00:1::/56"), "service_subnets": ("10.96.0.0/16", "fd00:2::/112")},
     {"cert_sans": ("*.example.org", "10.0.0.1", "fd00::9")},
-    {"kubernetes_version": "v1.20.2"},
+    {"kubernetes_version": "v1.29.0"},
     {"kubernetes_version": "v1.36.0-rc.1"},
     {"components": volume(read_only=False)},
 ]

@@ -33,10 +33,6 @@ def test_a_control_plane_host_has_all_certificates_once() -> None:
     assert [c.name for c in certificates(make_cluster(), CP1)] == CONTROL_PLANES
 
 
-def test_before_1_29_there_is_no_super_admin() -> None:
-    assert certificate("super-admin.conf", make_cluster("v1.28.0"), CP1) is None
-
-
 def test_worker_has_only_the_kubelet_certificates() -> None:
     serving, kubelet = certificates(make_cluster(), W1, (CP1,))
     assert serving.usages == ("server",)
@@ -77,14 +73,12 @@ def test_etcd_certificates_have_server_and_client_usage(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "version", "organizations"),
     [
-        ("admin.conf", "v1.28.0", ("system:masters",)),
         ("admin.conf", "v1.29.0", ("kubeadm:cluster-admins",)),
         ("super-admin.conf", "v1.29.0", ("system:masters",)),
-        ("apiserver-etcd-client", "v1.28.0", ("system:masters",)),
         ("apiserver-etcd-client", "v1.29.0", ()),
-        ("etcd/healthcheck-client", "v1.20.2", ("system:masters",)),
+        ("etcd/healthcheck-client", "v1.29.0", ()),
         ("controller-manager.conf", "v1.36.2", ()),
-        ("scheduler.conf", "v1.20.2", ()),
+        ("scheduler.conf", "v1.29.0", ()),
     ],
 )
 def test_organizations(name: str, version: str, organizations: tuple[str, ...]) -> None:

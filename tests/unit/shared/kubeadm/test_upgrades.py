@@ -19,14 +19,13 @@ from kubefort.model.versions import parse
         ("v1.36.2", "v1.36.2", ("v1.35.6", "v1.36.2"), ""),
         ("v1.35.6", "v1.36.0-rc.1", (), ""),
         ("v1.36.0-rc.1", "v1.36.0", (), ""),
-        ("v1.20.2", "v1.21.0-lab", (), ""),
+        ("v1.29.2", "v1.30.0-lab", (), ""),
         ("v1.35.6", "v1.35.5", (), "older than"),
         ("v1.36.0", "v1.36.0-rc.1", (), "older than"),
         ("v1.35.6", "v1.34.9", (), "older than"),
         ("v1.34.1", "v1.36.2", (), "2 minor versions ahead"),
         ("v1.36.2", "v1.37.0", ("v1.34.0",), ""),
         ("v1.36.2", "v1.37.0", ("v1.33.9",), "3 minor versions behind"),
-        ("v1.23.1", "v1.24.1", ("v1.21.3",), "2 minor versions behind"),
         ("v1.35.6", "v1.36.2", ("v1.37.0",), "newer than the API server"),
         ("v1.35.6", "v1.36.1", ("v1.36.2",), "newer than the API server"),
     ],
@@ -81,31 +80,33 @@ def test_batches_contain_every_host_in_order() -> None:
 
 
 def test_removed_flags_are_reported_and_dropped() -> None:
-    settings = {"kube-controller-manager": ComponentSettings(extra_args={"pod-eviction-timeout": "1m", "v": "2"})}
-    cluster = Cluster("v1.26.1", components=settings)
-    assert unknown(cluster, "v1.26.2") == []
-    assert unknown(cluster, "v1.27.0") == ["--pod-eviction-timeout of kube-controller-manager"]
-    assert in_version(cluster, "v1.27.0").component("kube-controller-manager").extra_args == {"v": "2"}
-    cluster = Cluster("v1.25.0", components={"kubelet": ComponentSettings(extra_args={"log-dir": "/var/log/kubelet"})})
-    assert unknown(cluster, "v1.26.0") == ["--log-dir of kubelet"]
+    settings = {
+        "kube-controller-manager": ComponentSettings(extra_args={"volume-host-cidr-denylist": "::/0", "v": "2"})
+    }
+    cluster = Cluster("v1.30.1", components=settings)
+    assert unknown(cluster, "v1.30.2") == []
+    assert unknown(cluster, "v1.31.0") == ["--volume-host-cidr-denylist of kube-controller-manager"]
+    assert in_version(cluster, "v1.31.0").component("kube-controller-manager").extra_args == {"v": "2"}
+    cluster = Cluster("v1.33.0", components={"kubelet": ComponentSettings(extra_args={"cloud-config": "/etc/cloud"})})
+    assert unknown(cluster, "v1.34.0") == ["--cloud-config of kubelet"]
 
 
 def test_removed_feature_gates_and_admission_plugins_are_dropped() -> None:
     given = {
-        "enable-admission-plugins": "NodeRestriction,PodSecurityPolicy",
-        "feature-gates": "EphemeralContainers=true,NodeSwap=false",
-        "disable-admission-plugins": "PodSecurityPolicy",
+        "enable-admission-plugins": "NodeRestriction,PersistentVolumeLabel",
+        "feature-gates": "ReadWriteOncePod=true,NodeSwap=false",
+        "disable-admission-plugins": "PersistentVolumeLabel",
         "audit-log-path": "",
     }
-    cluster = Cluster("v1.24.0", components={"kube-apiserver": ComponentSettings(extra_args={**given})})
-    spec = NodeSpec(1, cluster, Node("a", "192.0.2.1", "control-plane"), "node", upgrade=Upgrade("v1.27.0", (), "node"))
+    cluster = Cluster("v1.30.0", components={"kube-apiserver": ComponentSettings(extra_args={**given})})
+    spec = NodeSpec(1, cluster, Node("a", "192.0.2.1", "control-plane"), "node", upgrade=Upgrade("v1.31.0", (), "node"))
     assert spec.cluster.component("kube-apiserver").extra_args == given
     assert spec.running.cluster.component("kube-apiserver").extra_args == {
         "enable-admission-plugins": "NodeRestriction",
         "feature-gates": "NodeSwap=false",
         "audit-log-path": "",
     }
-    assert "--feature-gates=EphemeralContainers=true of kube-apiserver" in unknown(cluster, "v1.27.0")
+    assert "--feature-gates=ReadWriteOncePod=true of kube-apiserver" in unknown(cluster, "v1.31.0")
 
 
 def test_untested_minor_version_gives_a_warning() -> None:

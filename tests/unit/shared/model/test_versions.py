@@ -6,15 +6,15 @@ import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.removed_flags import in_version, unknown
-from kubefort.model.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, parse, rules
+from kubefort.model.versions import NEWEST, OLDEST, ROWS, Rules, Version, etcd_rules, not_supported, parse, rules
 
 
 @pytest.mark.parametrize(
     ("text", "version"),
     [
         ("v1.36.2", Version(36, 2)),
-        ("1.20.0", Version(20, 0)),
-        ("v1.21.0-lab", Version(21, 0, "-lab")),
+        ("1.29.0", Version(29, 0)),
+        ("v1.31.0-lab", Version(31, 0, "-lab")),
         ("v1.37.0-rc.1", Version(37, 0, "-rc.1")),
         ("v1.30.1+k0s.0", Version(30, 1, "+k0s.0")),
     ],
@@ -31,13 +31,21 @@ def test_invalid_version_is_rejected_with_a_hint(text: str) -> None:
     assert caught.value.hint
 
 
-def test_versions_before_the_table_are_refused() -> None:
-    with pytest.raises(InvalidInput, match=r"older than v1\.20"):
-        parse("v1.19.16")
+@pytest.mark.parametrize("text", ["v1.28.15", "1.20.3", "v1.28.2+k0s.0", "v1.9.0"])
+def test_versions_before_the_table_are_refused(text: str) -> None:
+    with pytest.raises(InvalidInput) as caught:
+        parse(text)
+    assert caught.value.message == not_supported(text)
+    assert (text in caught.value.message, f"v1.{OLDEST}" in caught.value.hint) == (True, True)
+
+
+@pytest.mark.parametrize("text", ["v1.29.0", "v1.29.0-rc.1", "v1.100.0", "3.5.16-0", "latest"])
+def test_other_text_is_not_called_too_old(text: str) -> None:
+    assert not_supported(text) == ""
 
 
 def test_versions_are_ordered() -> None:
-    assert parse("v1.20.1") < parse("v1.20.2") < parse("v1.35.0") < parse("v1.36.0")
+    assert parse("v1.29.1") < parse("v1.29.2") < parse("v1.35.0") < parse("v1.36.0")
 
 
 def test_rows_are_in_order_and_name_real_rules() -> None:
@@ -59,7 +67,6 @@ def test_every_minor_of_the_table_has_rules(minor: int) -> None:
     table = rules(Version(minor, 0))
     assert table.minor == minor
     assert not table.beyond_table
-    assert table.kubelet_config_map == (f"kubelet-config-1.{minor}" if minor < 24 else "kubelet-config")
 
 
 def test_newer_minor_uses_newest_rules_and_is_flagged() -> None:
@@ -70,15 +77,6 @@ def test_newer_minor_uses_newest_rules_and_is_flagged() -> None:
 
 
 FIRST_MINOR: list[tuple[str, Any, int]] = [
-    ("apiserver_insecure_port", False, 22),
-    ("scheduler_port", False, 23),
-    ("seccomp_profile", True, 22),
-    ("container_runtime_flag", False, 26),
-    ("explicit_priority", True, 27),
-    ("kubelet_skew", 3, 28),
-    ("super_admin", True, 29),
-    ("etcd_client_organization", "", 29),
-    ("cluster_admins_binding", True, 29),
     ("fail_cgroup_v1", True, 31),
     ("etcd_liveness_path", "/livez", 31),
     ("scheduler_readiness_path", "/readyz", 32),
@@ -98,7 +96,6 @@ def test_rule_applies_from_its_first_minor(rule: str, value: object, first: int)
 @pytest.mark.parametrize(
     ("text", "organization"),
     [
-        ("v1.28.9", "system:masters"),
         ("v1.29.0", "kubeadm:cluster-admins"),
         ("v1.35.4", "kubeadm:cluster-admins"),
         ("v1.35.5", ""),
@@ -111,24 +108,12 @@ def test_apiserver_kubelet_client_organization(text: str, organization: str) -> 
 
 def test_later_row_can_revert_a_rule() -> None:
     flagged = [minor for minor in range(OLDEST, NEWEST + 1) if rules(Version(minor, 0)).pod_infra_image_flag]
-    assert flagged == list(range(21, 35))
+    assert flagged == list(range(OLDEST, 35))
 
 
 def test_rule_can_start_at_a_patch_version() -> None:
     assert rules(parse("v1.35.4")).apiserver_kubelet_client_organization
     assert not rules(parse("v1.35.5")).apiserver_kubelet_client_organization
-
-
-@pytest.mark.parametrize(("minor", "labels"), [(20, 2), (21, 3), (24, 2)])
-def test_control_plane_labels(minor: int, labels: int) -> None:
-    assert len(rules(Version(minor, 0)).control_plane_labels) == labels
-
-
-@pytest.mark.parametrize(
-    ("minor", "taints"), [(23, {"master"}), (24, {"master", "control-plane"}), (25, {"control-plane"})]
-)
-def test_control_plane_taints(minor: int, taints: set[str]) -> None:
-    assert {key.rpartition("/")[2] for key in rules(Version(minor, 0)).control_plane_taints} == taints
 
 
 @pytest.mark.parametrize(

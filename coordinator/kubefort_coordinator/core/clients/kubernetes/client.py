@@ -317,14 +317,11 @@ class KubernetesClient:
             if error.code not in (404, 409):
                 raise
 
-    async def evict(self, namespace: str, name: str, api_version: str = "policy/v1") -> str:
-        """Request a pod's eviction. Return "" if it is terminating or gone, otherwise the API's reason for refusing.
-
-        `api_version` is that of the Eviction: policy/v1 from 1.22 on, policy/v1beta1 before.
-        """
+    async def evict(self, namespace: str, name: str) -> str:
+        """Request a pod's eviction. Return "" if it is terminating or gone, otherwise the API's reason for refusing."""
         path = f"{object_path('v1', KNOWN[('v1', 'Pod')], namespace, name)}/eviction"
         metadata = {"name": name, "namespace": namespace}
-        wanted = json.dumps({"apiVersion": api_version, "kind": "Eviction", "metadata": metadata}).encode()
+        wanted = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}).encode()
         refusal = await self._send(_refusal, "POST", path, wanted)
         return refusal.message if refusal and refusal.reason != "NotFound" else ""
 

@@ -11,18 +11,13 @@ from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
 from kubefort.model.text import quoted
-from kubefort.model.versions import Version
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.util.fan_out import fan_out
 
 AT_ONCE = 8
-LAST_PHASE = 27
-"""Before this minor, a deleted pod gets no terminal phase (KEP-3329) and can outlast its containers by a minute."""
 _MIRROR = "kubernetes.io/config.mirror"
 _FINISHED = ("Succeeded", "Failed")
-_EVICTION_V1 = 22
-"""kubernetes#100724"""
 
 
 def full_name(pod: Object) -> str:
@@ -35,7 +30,7 @@ def _owner(pod: Object) -> str:
     return next((str(owner["kind"]) for owner in owners if owner.get("controller")), "")
 
 
-def is_stuck_terminating(pod: Object) -> bool:
+def _is_stuck_terminating(pod: Object) -> bool:
     """Return whether a pod is being deleted and its kubelet reports no running containers."""
     status = pod.get("status") or {}
     containers = [*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())]
@@ -47,7 +42,7 @@ def _finished(pod: Object) -> bool:
     """Return whether a pod is finished. A stuck terminating pod is, unless a replacement needs its name or volume."""
     if (pod.get("status") or {}).get("phase") in _FINISHED:
         return True
-    return is_stuck_terminating(pod) and _owner(pod) == "ReplicaSet" and not _has(pod, "persistentVolumeClaim")
+    return _is_stuck_terminating(pod) and _owner(pod) == "ReplicaSet" and not _has(pod, "persistentVolumeClaim")
 
 
 def _has(pod: Object, kind: str) -> bool:
@@ -113,12 +108,7 @@ async def _has_starting_twin(kubernetes: KubernetesClient, pod: Object, other: O
     )
 
 
-def eviction_api(oldest: Version) -> str:
-    """Return the apiVersion of an Eviction. `oldest` is the oldest API server's version."""
-    return "policy/v1" if oldest.minor >= _EVICTION_V1 else "policy/v1beta1"
-
-
-async def evict(kubernetes: KubernetesClient, pods: Sequence[Object], oldest: Version) -> list[str]:
+async def evict(kubernetes: KubernetesClient, pods: Sequence[Object]) -> list[str]:
     """Evict these pods, and return a "waiting for" text for each, those that were refused first.
 
     The server has just listed the pods. A request without an answer is therefore refused too: a webhook may hang.
@@ -128,7 +118,7 @@ async def evict(kubernetes: KubernetesClient, pods: Sequence[Object], oldest: Ve
     async def request(name: str) -> str:
         namespace, _, own = name.partition("/")
         try:
-            return await kubernetes.evict(namespace, own, eviction_api(oldest))
+            return await kubernetes.evict(namespace, own)
         except KubefortError as error:
             return error.message
 

@@ -7,12 +7,12 @@ from kubefort.model.document import Object
 from kubefort.model.operation import NodeChange
 from kubefort.model.spec import Node
 from kubefort.model.status import CONTAINERD_SOCKET, NodeStatus
-from kubefort.model.versions import NO_BALANCERS, ROLE_KEYS, parse, rules
+from kubefort.model.versions import NO_BALANCERS, ROLE_KEY, parse, rules
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 
 CRI_SOCKET = "kubeadm.alpha.kubernetes.io/cri-socket"
-_ROLE_TAINTS = tuple(f"{key}:NoSchedule" for key in ROLE_KEYS)
+_ROLE_TAINT = Taint(ROLE_KEY, "NoSchedule")
 
 
 def label_change_patch(current: Object, change: NodeChange) -> Object:
@@ -45,28 +45,27 @@ def _object(taint: Taint) -> Object:
 
 def workloads_change(cluster: Cluster, own: tuple[Taint, ...]) -> NodeChange:
     """Return the change that makes a control-plane node follow `controlPlaneWorkloads`. Its `own` taints stay."""
-    table = rules(parse(cluster.kubernetes_version))
     if cluster.control_plane_workloads:
-        return NodeChange({NO_BALANCERS: None}, tuple(each for each in own if each.key in ROLE_KEYS), _ROLE_TAINTS)
-    taints = tuple(Taint(key, "NoSchedule") for key in table.control_plane_taints)
-    return NodeChange(dict.fromkeys(table.control_plane_labels, ""), taints)
+        kept = tuple(each for each in own if each.key == ROLE_KEY)
+        return NodeChange({NO_BALANCERS: None}, kept, (f"{ROLE_KEY}:NoSchedule",))
+    return NodeChange({ROLE_KEY: "", NO_BALANCERS: ""}, (_ROLE_TAINT,))
 
 
 def is_untainted(before: bool, change: NodeChange) -> bool:
     """Return whether an operator has removed the control-plane taint, and not set it again, after this change."""
-    removes = any(_named(key, "NoSchedule", change.untaint) for key in ROLE_KEYS)
+    removes = _named(ROLE_KEY, "NoSchedule", change.untaint)
     return (before or removes) and not any(is_role_taint(_object(each)) for each in change.taints)
 
 
 def is_role_taint(taint: Object) -> bool:
-    """Return whether this is the taint that keeps ordinary pods off a control-plane node, in any version."""
-    return _named(taint["key"], taint["effect"], _ROLE_TAINTS)
+    """Return whether this is the taint that keeps ordinary pods off a control-plane node."""
+    return (taint["key"], taint["effect"]) == (_ROLE_TAINT.key, _ROLE_TAINT.effect)
 
 
 def lost_role_taint(node: Object) -> bool:
     """Return whether this is a control-plane node without its taint."""
     labels, taints = node["metadata"].get("labels") or {}, (node.get("spec") or {}).get("taints") or ()
-    return bool(labels.keys() & ROLE_KEYS) and not any(map(is_role_taint, taints))
+    return ROLE_KEY in labels and not any(map(is_role_taint, taints))
 
 
 def node_patch(
@@ -83,9 +82,9 @@ def node_patch(
     """
     table, is_control_plane = rules(parse(cluster.kubernetes_version)), node.role == CONTROL_PLANE
     present = current["metadata"].get("labels") or {}
-    is_new = is_control_plane and registering and not present.keys() & ROLE_KEYS
+    is_new = is_control_plane and registering and ROLE_KEY not in present
     reserve = is_new and not cluster.control_plane_workloads
-    labels = {key: "" for key in table.control_plane_labels if is_control_plane and (reserve or key != NO_BALANCERS)}
+    labels = {key: "" for key in (ROLE_KEY, NO_BALANCERS) if is_control_plane and (reserve or key == ROLE_KEY)}
     socket = status.facts.cri_socket if status else CONTAINERD_SOCKET
     annotations = {CRI_SOCKET: f"unix://{socket}"} if table.cri_socket_annotation else {}
     metadata: Object = {}
@@ -98,9 +97,8 @@ def node_patch(
     roles = [each for each in taints if is_control_plane and is_role_taint(each) and each not in own]
     if registering and cluster.control_plane_workloads:
         taints = [each for each in taints if each not in roles]
-    elif (renamed := [each for each in roles if each["key"] not in table.control_plane_taints]) or reserve:
-        wanted_roles = [{"key": key, "effect": "NoSchedule"} for key in table.control_plane_taints]
-        taints = merge_taints([each for each in taints if each not in renamed], wanted_roles)
+    elif reserve:
+        taints = merge_taints(taints, [_object(_ROLE_TAINT)])
     return _patch(current, metadata, _spec(spec, merge_taints(taints, own if registering else []), node.pod_cidrs))
 
 

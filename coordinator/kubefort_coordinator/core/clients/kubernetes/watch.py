@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Generic, TypeVar
 from urllib.parse import urlencode
 
@@ -13,7 +13,7 @@ from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse
 
 T = TypeVar("T")
@@ -34,7 +34,7 @@ class Mirror(Generic[T]):
     """The summaries of a collection's objects, by `key_of`. They stay as they are while the API is unreachable.
 
     Args:
-        paths: The collection's path, followed by its paths in older Kubernetes versions.
+        path: The collection's path.
         summarize: Returns what to keep of an object, or None to keep nothing.
         changed: Called after a list or an error, and whenever a summary has changed.
         labels: A label selector.
@@ -46,16 +46,16 @@ class Mirror(Generic[T]):
 
     def __init__(
         self,
-        paths: Sequence[str],
+        path: str,
         summarize: Callable[[Object], T | None],
         changed: Callable[[], None],
         labels: str = "",
     ) -> None:
         self.items: dict[str, T] | None = None
         self.error = ""
-        self._paths, self._summarize, self._changed = paths, summarize, changed
+        self._path, self._summarize, self._changed = path, summarize, changed
         self._query = {"labelSelector": labels} if labels else {}
-        self._path, self._version, self._turn = paths[0], "", 0
+        self._version, self._turn = "", 0
 
     async def run(self, connect: Callable[[], KubernetesClient]) -> None:
         """List and watch until cancelled. `connect` is called for each request, because servers and CAs change."""
@@ -74,17 +74,6 @@ class Mirror(Generic[T]):
             await asyncio.sleep(next(pauses))
 
     async def _list(self, api: KubernetesClient) -> None:
-        for path in self._paths:
-            self._path = path
-            try:
-                await self._list_pages(api)
-            except ApiError as error:
-                if error.code != 404 or path == self._paths[-1]:
-                    raise
-            else:
-                return
-
-    async def _list_pages(self, api: KubernetesClient) -> None:
         items: dict[str, T] = {}
         query = {**self._query, "limit": str(PAGE)}
         while True:

@@ -9,7 +9,6 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.versions import parse, rules
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.checks.etcd_members import list_members
@@ -121,7 +120,7 @@ class ApplyUpgradeRBAC(Phase):
         return f"Apply the RBAC rules for {self.version}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        await install(coordinator.kubernetes(), rbac(rules(parse(self.version))))
+        await install(coordinator.kubernetes(), rbac())
         return DONE
 
 

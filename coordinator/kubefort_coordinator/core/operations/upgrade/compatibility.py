@@ -37,7 +37,7 @@ async def deprecated_api_objects(coordinator: Coordinator, current: Version, tar
     found = []
     for api in apis.removed_between(current.minor, target.minor):
         if names := await apis.objects_using(coordinator.kubernetes(), api):
-            advice = f"migrate the manifests to {api.successor}" if api.successor else "there is no replacement"
+            advice = f"migrate the manifests to {api.successor}"
             found.append(
                 f"{api.kind} {format_names(names)}: uses {api.api_version}, which is removed in 1.{api.minor}; {advice}"
             )

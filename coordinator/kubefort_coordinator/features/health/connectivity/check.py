@@ -24,7 +24,7 @@ from kubefort.model.connectivity import HOST_PORTS, NAMESPACE, STEPS, Answer, Re
 from kubefort.model.document import Object
 
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
-from kubefort_coordinator.core.clients.kubernetes.client import MANY, ApiError, KubernetesClient, readiness
+from kubefort_coordinator.core.clients.kubernetes.client import MANY, KubernetesClient, readiness
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import SYSTEM, image
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
@@ -358,9 +358,5 @@ async def _has_dns(api: KubernetesClient) -> bool:
 
 
 async def _has_endpoints(api: KubernetesClient, service: str) -> bool:
-    with contextlib.suppress(ApiError):  # before 1.21
-        slices = await api.list(
-            "EndpointSlice", NAMESPACE, "discovery.k8s.io/v1", f"kubernetes.io/service-name={service}"
-        )
-        return any(each.get("endpoints") for each in slices)
-    return True
+    slices = await api.list("EndpointSlice", NAMESPACE, "discovery.k8s.io/v1", f"kubernetes.io/service-name={service}")
+    return any(each.get("endpoints") for each in slices)

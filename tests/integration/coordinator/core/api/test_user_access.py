@@ -216,8 +216,7 @@ async def test_oidc_login(settings: str, version: str, proxied: bool, tmp_path: 
             await shell.grant(block("rolebinding oidc-developers"))
             await eventually(lambda: shell.run(alice))
             await shell.run(f"{alice} --namespace kube-system", "Forbidden")  # in spite of the group system:masters
-            if minor(version) >= 27:
-                assert "oidc:system:masters" in await shell.run(block("oidc.conf auth"))
+            assert "oidc:system:masters" in await shell.run(block("oidc.conf auth"))
             shell.plug_in(foreign)
             await shell.run(alice, "You must be logged in")
             assert "expected audience" in (tmp_path / "apiserver.log").read_text()

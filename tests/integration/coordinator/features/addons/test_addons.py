@@ -31,7 +31,7 @@ from tests.support.coordinator.addons import DATA, Object, Site, site_of, thing
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually
 
-HELM = {"3.9": "v1.20.0", "3": "v1.34.0", "4": "v1.36.0"}
+HELM = {"3": "v1.34.0", "4": "v1.36.0"}
 """A Helm version → a Kubernetes version for which the lab uses it."""
 PASSWORD = "s3cr3t-value"
 CLAIM = thing(
@@ -80,7 +80,7 @@ async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ApiS
         yield running
 
 
-@pytest.fixture(scope="module", params=["4", *(pytest.param(each, marks=pytest.mark.slow) for each in ("3", "3.9"))])
+@pytest.fixture(scope="module", params=["4", pytest.param("3", marks=pytest.mark.slow)])
 def helm(request: pytest.FixtureRequest) -> Path:
     return artifacts.helm(HELM[request.param])
 

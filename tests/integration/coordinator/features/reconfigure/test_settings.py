@@ -8,7 +8,7 @@ import grpc.aio
 import pytest
 from kubefort.model.cluster import ComponentSettings, HostEntry, Taint
 from kubefort.model.operation import ConfigureArguments, LabelArguments, NodeChange
-from kubefort.model.versions import NO_BALANCERS, ROLE_KEYS
+from kubefort.model.versions import NO_BALANCERS, ROLE_KEY
 from kubefort_coordinator.features.reconfigure import load_balancer
 
 from tests.support.coordinator.crash_injection import Killer, live_through
@@ -175,7 +175,7 @@ async def test_control_plane_workloads_change_in_both_directions(running: Runnin
         assert tainted == [spec.node.name for spec in specs if not spec.cluster.control_plane_workloads]
         return tainted
 
-    assert await run("label", LabelArguments("cp-2", NodeChange(untaint=ROLE_KEYS[:1]))) == ["cp-1", "cp-3"]
+    assert await run("label", LabelArguments("cp-2", NodeChange(untaint=(ROLE_KEY,)))) == ["cp-1", "cp-3"]
     for workloads, tainted, label in ((True, [], None), (False, [*CONTROL_PLANES], "")):
         wanted = ConfigureArguments(fields={"control_plane_workloads": workloads}, gate=QUICK_GATE)
         assert await run("configure", wanted) == tainted

@@ -20,7 +20,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.service_addresses import controller as service_addresses
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
-from tests.lab.artifacts import CURRENT
+from tests.lab.artifacts import CURRENT, OLDEST
 from tests.support.coordinator.services import NODES, POOL, candidates, set_pool, with_pool
 from tests.support.parity.api_server import api_server
 from tests.support.servers.processes import eventually, free_ports
@@ -31,8 +31,8 @@ SERVICES = "/api/v1/namespaces/default/services"
 
 
 class Api:
-    def __init__(self, client: KubernetesClient, version: str) -> None:
-        self.client, self.old = client, version.startswith("v1.20.")
+    def __init__(self, client: KubernetesClient) -> None:
+        self.client = client
 
     async def node(self, name: str) -> None:
         metadata = {"name": name, "labels": {NO_BALANCERS: ""} if name == "cp1" else {}}
@@ -46,13 +46,12 @@ class Api:
 
     async def endpoints(self, service: str, **ready: bool) -> None:
         endpoints = [
-            {"addresses": [f"10.244.0.{number}"], "conditions": {"ready": ready[node]}}
-            | ({"topology": {"kubernetes.io/hostname": node}} if self.old else {"nodeName": node})
+            {"addresses": [f"10.244.0.{number}"], "conditions": {"ready": ready[node]}, "nodeName": node}
             for number, node in enumerate(ready, 1)
         ]
         await self.client.apply(
             {
-                "apiVersion": f"discovery.k8s.io/{'v1beta1' if self.old else 'v1'}",
+                "apiVersion": "discovery.k8s.io/v1",
                 "kind": "EndpointSlice",
                 "metadata": {"name": service, "namespace": "default", "labels": {SERVICE_NAME: service}},
                 "addressType": "IPv4",
@@ -95,13 +94,13 @@ async def controller(coordinator: Coordinator) -> AsyncIterator[None]:
         await asyncio.wait({task})
 
 
-@pytest.mark.parametrize("version", ["v1.20.3", CURRENT])
+@pytest.mark.parametrize("version", [OLDEST, CURRENT])
 async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "WATCH_S", 2)  # so that watches are resumed, past a server that is down
     (tmp_path / "coordinator").mkdir()
     coordinator = with_pool(tmp_path / "coordinator")
     async with api_server(tmp_path, version) as server:
-        api, down = Api(server.client, version), f"https://127.0.0.1:{free_ports(1)[0]}"
+        api, down = Api(server.client), f"https://127.0.0.1:{free_ports(1)[0]}"
         client = server.client_of("coordinator", "system:masters", down, server.url)
         monkeypatch.setattr(coordinator, "kubernetes", lambda: client)
         for name in NODES:
@@ -110,8 +109,7 @@ async def test_life_of_services(version: str, tmp_path: Path, monkeypatch: pytes
         await api.service("foreign")
         status = {"status": {"loadBalancer": {"ingress": [{"ip": "198.51.100.7"}]}}}
         await api.client.request("PATCH", f"{SERVICES}/foreign/status", status, MERGE)
-        if not api.old:
-            await api.service("classy", loadBalancerClass="example.org/other")
+        await api.service("classy", loadBalancerClass="example.org/other")
 
         async with controller(coordinator):
             await api.service("web")

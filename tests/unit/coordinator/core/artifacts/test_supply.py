@@ -268,7 +268,7 @@ def test_hostile_manifest_field_is_refused(tmp_path: Path, field: str) -> None:
         "name": ["a/b", "etcd"],
         "file": [MANIFEST, SIGNATURE, "binary/etcd", "image/./pause"],
         "ref": [f"registry.k8s.io/etcd:{RUNNING}"],
-        "kubernetesVersion": ["1.36.2", "v1.036.2", "v1." + "9" * 5000 + ".0"],
+        "kubernetesVersion": ["1.36.2", "v1.28.15", "v1.036.2", "v1." + "9" * 5000 + ".0"],
         "etcdVersion": ["3", "3.x"],
     }
     for value in (each for each in (*HOSTILE, *more.get(field, ())) if each or field != "version"):

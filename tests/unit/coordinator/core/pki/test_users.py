@@ -34,7 +34,7 @@ def test_the_largest_request_can_be_signed() -> None:
         users.check(user, [*groups, "one more"])
 
 
-@pytest.mark.parametrize("version", ["v1.20.3", "v1.36.2"])
+@pytest.mark.parametrize("version", ["v1.29.4", "v1.36.2"])
 def test_every_identity_of_the_cluster_is_reserved(version: str) -> None:
     cluster, node = Cluster(version, endpoint="192.0.2.1:6443"), Node("cp1", "192.0.2.1", "control-plane")
     clients = [each for each in certificates(cluster, node) if each.ca != "etcd" and "client" in each.usages]

@@ -41,7 +41,6 @@ async def is_deleted(status: Object = ENDED, owner: Object | None = OWNER, found
 @pytest.mark.parametrize(
     ("status", "deleted"),
     [
-        ({"phase": "Failed", "reason": "Shutdown"}, True),
         ({"phase": "Failed", "reason": "Terminated"}, True),
         ({"phase": "Failed", "reason": "NodeShutdown"}, True),
         ({"phase": "Succeeded", "reason": "Terminated", "conditions": BY_KUBELET}, True),

@@ -32,15 +32,15 @@ def cluster_objects(
 ) -> list[Object]:
     """Return the roles, bindings and ConfigMaps, in the order in which to `install` them.
 
-    `control_planes` are the current ones. Up to 1.21, kubeadm-config lists them, so apply it again after a join.
+    `control_planes` are the current ones. cluster-info lists them, so apply it again after a join.
     `cgroup_driver` ("systemd" or "cgroupfs") and `cgroup_version` apply to hosts that join with `kubeadm join`.
     Raises InvalidInput if the cluster has no endpoint, or the bundle lacks an image.
     """
     _require_endpoint(cluster)
     table = rules(parse(cluster.kubernetes_version))
     return [
-        *rbac(table),
-        *kubeadm_config(cluster, table, artifacts, control_planes),
+        *rbac(),
+        *kubeadm_config(cluster, table, artifacts),
         *kubelet_config(cluster, table, cgroup_driver, cgroup_version),
         *cluster_info(cluster, ca_pem, control_planes),
     ]
@@ -52,7 +52,7 @@ def addon_objects(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Objec
     table = rules(parse(cluster.kubernetes_version))
     cluster = in_version(cluster)
     return [
-        *(kube_proxy(cluster, table, artifacts) if proxy_mode(cluster) != "none" else ()),
+        *(kube_proxy(cluster, artifacts) if proxy_mode(cluster) != "none" else ()),
         *(coredns(cluster, table, artifacts) if cluster.dns != "none" else ()),
     ]
 

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort.kubeadm import hardening
-from kubefort.kubeadm.addresses import API_PORT
 from kubefort.kubeadm.flags import HOST_ADDRESS, mask_flags
 from kubefort.kubeadm.kubelet import configuration
 from kubefort.kubeadm.names import COORDINATORS_KEY
@@ -36,7 +35,6 @@ from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     user,
 )
 
-_V1BETA2 = "kubeadm.k8s.io/v1beta2"
 _V1BETA4 = "kubeadm.k8s.io/v1beta4"
 _COMPONENTS = {
     "apiServer": "kube-apiserver",
@@ -45,13 +43,9 @@ _COMPONENTS = {
 }
 
 
-def kubeadm_config(
-    cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact], control_planes: Sequence[Node]
-) -> list[Object]:
+def kubeadm_config(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
     """Return the kubeadm-config ConfigMap and the RBAC objects for reading it."""
     data = {"ClusterConfiguration": to_yaml(cluster_configuration(cluster, rules, artifacts))}
-    if rules.config_api == _V1BETA2:
-        data["ClusterStatus"] = to_yaml(_cluster_status(rules, control_planes))
     readers = [group(BOOTSTRAPPERS), group(NODES)]
     return [
         config_map("kubeadm-config", SYSTEM, data),
@@ -70,7 +64,7 @@ def cluster_configuration(cluster: Cluster, rules: Rules, artifacts: Sequence[Ar
         "certificatesDir": str(PKI),
         "clusterName": cluster.name,
         "controlPlaneEndpoint": cluster.endpoint,
-        "dns": {"type": "CoreDNS"} if rules.config_api == _V1BETA2 else {},
+        "dns": {},
         "etcd": {"local": {"dataDir": str(ETCD_DATA), **_settings(cluster, "etcd", rules, volumes=False)}},
         "imageRepository": image(artifacts, "kube-apiserver").rpartition("/")[0],
         "kubernetesVersion": cluster.kubernetes_version,
@@ -124,25 +118,13 @@ def _settings(cluster: Cluster, component: str, rules: Rules, volumes: bool = Tr
     return document
 
 
-def _cluster_status(rules: Rules, control_planes: Sequence[Node]) -> Object:
-    """Return the ClusterStatus, in which kubeadm up to 1.21 lists the address of every API server."""
-    return {
-        "apiVersion": rules.config_api,
-        "kind": "ClusterStatus",
-        "apiEndpoints": {
-            node.name: {"advertiseAddress": node.address, "bindPort": API_PORT} for node in control_planes
-        },
-    }
-
-
 def kubelet_config(cluster: Cluster, rules: Rules, cgroup_driver: str, cgroup_version: int) -> list[Object]:
-    """Return the kubelet-config ConfigMap (named after the minor version up to 1.23) and its RBAC objects."""
+    """Return the kubelet-config ConfigMap and its RBAC objects."""
     document = kubelet_configuration(cluster, rules, cgroup_driver, cgroup_version)
-    name = rules.kubelet_config_map
     readers = [group(NODES), group(BOOTSTRAPPERS)]
     return [
-        config_map(name, SYSTEM, {"kubelet": to_yaml(document)}),
-        *readable_config_map(f"kubeadm:{name}", name, readers, SYSTEM),
+        config_map("kubelet-config", SYSTEM, {"kubelet": to_yaml(document)}),
+        *readable_config_map("kubeadm:kubelet-config", "kubelet-config", readers, SYSTEM),
     ]
 
 

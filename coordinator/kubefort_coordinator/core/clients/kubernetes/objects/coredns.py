@@ -10,7 +10,7 @@ from kubefort.kubeadm.names import ZONE
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.spec import Artifact
-from kubefort.model.versions import Rules, image_version
+from kubefort.model.versions import ROLE_KEY, Rules, image_version
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     SYSTEM,
@@ -47,10 +47,10 @@ def coredns(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> li
     reference = image(artifacts, _NAME)
     return [
         service_account(_NAME),
-        role("system:coredns", _rbac_rules(rules)),
+        role("system:coredns", _rbac_rules()),
         binding("system:coredns", "system:coredns", [account(_NAME)]),
         config_map(_NAME, SYSTEM, {"Corefile": corefile(cluster.domain, rules, reference)}),
-        _service(dns_servers(cluster)[0], rules),
+        _service(dns_servers(cluster)[0]),
         _deployment(reference, rules),
     ]
 
@@ -95,15 +95,14 @@ def _corefile(domain: str, cache_cluster_names: bool) -> str:
     )
 
 
-def _rbac_rules(rules: Rules) -> list[Object]:
-    granted = [rule(["endpoints", "services", "pods", "namespaces"], ["list", "watch"])]
-    if rules.minor < 26:
-        granted.append(rule(["nodes"], ["get"]))
-    # kubeadm grants this only from 1.22 on, but a bundle may contain a newer CoreDNS that needs it.
-    return [*granted, rule(["endpointslices"], ["list", "watch"], group="discovery.k8s.io")]
+def _rbac_rules() -> list[Object]:
+    return [
+        rule(["endpoints", "services", "pods", "namespaces"], ["list", "watch"]),
+        rule(["endpointslices"], ["list", "watch"], group="discovery.k8s.io"),
+    ]
 
 
-def _service(address: str, rules: Rules) -> Object:
+def _service(address: str) -> Object:
     ports = [("dns", 53, "UDP"), ("dns-tcp", 53, "TCP"), ("metrics", 9153, "TCP")]
     return {
         "apiVersion": "v1",
@@ -115,7 +114,7 @@ def _service(address: str, rules: Rules) -> Object:
             "labels": {
                 **_LABELS,
                 "kubernetes.io/cluster-service": "true",
-                "kubernetes.io/name": "CoreDNS" if rules.minor >= 21 else "KubeDNS",
+                "kubernetes.io/name": "CoreDNS",
             },
         },
         "spec": {
@@ -141,7 +140,6 @@ def _deployment(reference: str, rules: Rules) -> Object:
 
 
 def _pod(reference: str, rules: Rules) -> Object:
-    keys = [*(["node-role.kubernetes.io/master"] if rules.minor < 26 else []), "node-role.kubernetes.io/control-plane"]
     return {
         "affinity": _anti_affinity(HOSTNAME, ZONE),
         "containers": [_container(reference, rules)],
@@ -151,7 +149,7 @@ def _pod(reference: str, rules: Rules) -> Object:
         "serviceAccountName": _NAME,
         "tolerations": [
             {"key": "CriticalAddonsOnly", "operator": "Exists"},
-            *({"key": key, "effect": "NoSchedule"} for key in keys),
+            {"key": ROLE_KEY, "effect": "NoSchedule"},
             _LEAVE_UNREACHABLE,
         ],
         "volumes": [
@@ -176,14 +174,17 @@ def missing_placement(pod: Object) -> Object:
     return changes
 
 
-def disruption_budget(minor: int) -> Object:
+def disruption_budget() -> Object:
     """Return the budget that lets drains evict one pod at a time."""
-    spec: Object = {"maxUnavailable": 1, "selector": {"matchLabels": _LABELS}}
     return {
-        "apiVersion": "policy/v1" if minor >= 21 else "policy/v1beta1",
+        "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
         "metadata": {"name": BUDGET, "namespace": SYSTEM},
-        "spec": spec | ({"unhealthyPodEvictionPolicy": "AlwaysAllow"} if minor >= 27 else {}),
+        "spec": {
+            "maxUnavailable": 1,
+            "selector": {"matchLabels": _LABELS},
+            "unhealthyPodEvictionPolicy": "AlwaysAllow",
+        },
     }
 
 
@@ -210,7 +211,7 @@ def _container(reference: str, rules: Rules) -> Object:
         "resources": {"limits": {"memory": "170Mi"}, "requests": {"cpu": "100m", "memory": "70Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": False,
-            "capabilities": {"add": ["NET_BIND_SERVICE"], "drop": ["ALL" if rules.minor >= 26 else "all"]},
+            "capabilities": {"add": ["NET_BIND_SERVICE"], "drop": ["ALL"]},
             "readOnlyRootFilesystem": True,
         },
         "volumeMounts": [{"name": "config-volume", "mountPath": "/etc/coredns", "readOnly": True}],

@@ -11,7 +11,6 @@ from kubefort.kubeadm.proxy import needs_strict_arp, proxy_configuration
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object, encode
 from kubefort.model.spec import Artifact
-from kubefort.model.versions import Rules
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,
@@ -31,7 +30,7 @@ _DIRECTORY = "/var/lib/kube-proxy"
 _ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 
 
-def kube_proxy(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) -> list[Object]:
+def kube_proxy(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Object]:
     """Return the ServiceAccount, the RBAC objects, the ConfigMap and the DaemonSet."""
     data = {
         "config.conf": to_yaml(proxy_configuration(cluster, f"{_DIRECTORY}/kubeconfig.conf")),
@@ -44,7 +43,7 @@ def kube_proxy(cluster: Cluster, rules: Rules, artifacts: Sequence[Artifact]) ->
         binding("kubeadm:node-proxier", "system:node-proxier", [account(_NAME)]),
         *readable_config_map(_NAME, _NAME, [group(BOOTSTRAPPERS)], SYSTEM),
         configuration,
-        _daemon_set(cluster, rules, image(artifacts, _NAME)),
+        _daemon_set(cluster, image(artifacts, _NAME)),
     ]
 
 
@@ -67,12 +66,9 @@ def _kubeconfig(cluster: Cluster) -> Object:
     }
 
 
-def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
+def _daemon_set(cluster: Cluster, reference: str) -> Object:
     """Return the DaemonSet. New settings or a new API server address recreate its pods, which read them at startup."""
     labels = {"k8s-app": _NAME}
-    tolerations: list[Object] = [{"operator": "Exists"}]
-    if rules.minor < 22:
-        tolerations.insert(0, {"key": "CriticalAddonsOnly", "operator": "Exists"})
     container: Object = {
         "name": _NAME,
         "image": reference,
@@ -100,7 +96,7 @@ def _daemon_set(cluster: Cluster, rules: Rules, reference: str) -> Object:
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "priorityClassName": "system-node-critical",
         "serviceAccountName": _NAME,
-        "tolerations": tolerations,
+        "tolerations": [{"operator": "Exists"}],
         "volumes": [
             {"name": _NAME, "configMap": {"name": _NAME}},
             {"name": "xtables-lock", "hostPath": {"path": "/run/xtables.lock", "type": "FileOrCreate"}},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kubefort.model.document import Object
-from kubefort.model.versions import Rules
+from kubefort.model.versions import CLUSTER_ADMINS
 
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
     BOOTSTRAPPERS,
@@ -18,15 +18,11 @@ from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
 _CSR = "system:certificates.k8s.io:certificatesigningrequests"
 
 
-def rbac(rules: Rules) -> list[Object]:
+def rbac() -> list[Object]:
     """Return the cluster roles and bindings, except those for reading ConfigMaps."""
     token = [group(BOOTSTRAPPERS)]
     return [
-        *(
-            [binding("kubeadm:cluster-admins", "cluster-admin", [group("kubeadm:cluster-admins")])]
-            if rules.cluster_admins_binding
-            else []
-        ),
+        binding(CLUSTER_ADMINS, "cluster-admin", [group(CLUSTER_ADMINS)]),
         role("kubeadm:get-nodes", [rule(["nodes"], ["get"])]),
         binding("kubeadm:get-nodes", "kubeadm:get-nodes", token),
         binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", token),

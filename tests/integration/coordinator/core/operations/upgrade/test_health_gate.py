@@ -11,11 +11,10 @@ from kubefort.model.operation import GateSettings
 from kubefort.model.status import Check
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.clients.etcd.client import MemberStatus
-from kubefort_coordinator.core.operations.upgrade import kube_proxy_gc
 from kubefort_coordinator.core.operations.upgrade.cluster import live_warnings
 
 from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, options, pod, steps
+from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, options, steps
 
 
 async def waits(running: Running, id: str, what: str) -> None:
@@ -49,21 +48,6 @@ async def test_lagging_etcd_member_must_catch_up(running: Running, monkeypatch: 
         == "etcd on cp-2 to catch up (900 entries behind)"
     )
     assert await host_health.etcd_blocker(running.world.coordinator, "cp-3") == ""
-
-
-async def test_kube_proxy_gc_runs_only_during_an_upgrade_of_old_kubelets(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await cluster(running, (ENTRIES[0], ENTRIES[3]))
-    running.fakes.kubernetes.pods.append(pod("web", "w-1"))
-    running.fakes.kubernetes.budgets["web"] = "its budget"
-    id = (await running.start("upgrade", options(("cp-1", "w-1")))).id
-    await waits(running, id, "its budget")
-    assert not kube_proxy_gc.is_due(running.world.coordinator)
-    monkeypatch.setattr(kube_proxy_gc, "LAST_PHASE", 99)
-    assert kube_proxy_gc.is_due(running.world.coordinator)
-    running.world.server.runner.abort(id)
-    assert not kube_proxy_gc.is_due(running.world.coordinator)
 
 
 async def test_plan_shows_host_warnings(running: Running) -> None:

@@ -9,10 +9,8 @@ from unittest import mock
 import pytest
 from kubefort.errors import TimedOut, Unavailable
 from kubefort.model.operation import DrainSettings
-from kubefort.model.versions import parse
 from kubefort_coordinator.core.clients.kubernetes import drain, http
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.operations.upgrade import kube_proxy_gc
 
 EVICTED = {"deletionTimestamp": "now"}
 ENDED = {"phase": "Running", "containerStatuses": [{"state": {"terminated": {"exitCode": 0}}}]}
@@ -165,7 +163,7 @@ async def test_an_overloaded_server_is_not_a_refusal(monkeypatch: pytest.MonkeyP
 async def test_an_eviction_that_hangs_does_not_hold_up_the_others() -> None:
     kubernetes = mock.create_autospec(KubernetesClient)
     kubernetes.evict.side_effect = ["", TimedOut("slow"), ""]
-    waits = await drain.evict(kubernetes, [pod("a"), pod("b"), pod("c")], parse("v1.34.0"))
+    waits = await drain.evict(kubernetes, [pod("a"), pod("b"), pod("c")])
     assert (kubernetes.evict.await_count, len(waits), "shop/b" in waits[0]) == (3, 3, True)
 
 
@@ -176,27 +174,11 @@ async def test_a_dry_run_says_so(monkeypatch: pytest.MonkeyPatch, kind: str, pat
     assert server.asked[0][0] == f"POST /api/v1/namespaces/shop/{path}?dryRun=All"
 
 
-@pytest.mark.parametrize(("oldest", "api"), [("v1.21.9", "policy/v1beta1"), ("v1.22.0", "policy/v1")])
-async def test_eviction_api_version_follows_the_oldest_server(
-    monkeypatch: pytest.MonkeyPatch, oldest: str, api: str
-) -> None:
+async def test_a_terminating_pod_is_not_evicted_again(monkeypatch: pytest.MonkeyPatch) -> None:
     kubernetes, server = client(monkeypatch, (201, {}))
     gone = pod("old", metadata={"deletionTimestamp": "now"})
-    assert await drain.evict(kubernetes, [pod(), gone], parse(oldest)) == [
+    assert await drain.evict(kubernetes, [pod(), gone]) == [
         "pod shop/web to terminate",
         "pod shop/old to terminate",
     ]
-    assert [body["apiVersion"] for _, _, body in server.asked] == [api]
-
-
-async def test_only_stuck_terminating_kube_proxy_pods_are_force_deleted() -> None:
-    runs: dict[str, Any] = {"containerStatuses": [{"state": {"running": {}}}]}
-    kubernetes = mock.create_autospec(KubernetesClient)
-    kubernetes.list.return_value = [
-        pod("crashed", status=ENDED),
-        pod("ending", metadata=EVICTED, status=runs),
-        pod("unknown", metadata=EVICTED),
-        pod("ended", metadata=EVICTED, status=ENDED),
-    ]
-    await kube_proxy_gc.remove(kubernetes)
-    kubernetes.delete.assert_awaited_once_with("Pod", "ended", "kube-system", force=True)
+    assert [body["apiVersion"] for _, _, body in server.asked] == ["policy/v1"]

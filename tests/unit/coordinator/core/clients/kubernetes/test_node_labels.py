@@ -29,9 +29,6 @@ def node(role: Role, **more: Any) -> Node:
 @pytest.mark.parametrize(
     ("version", "labels", "taints", "annotated"),
     [
-        ("v1.20.2", {MASTER, CONTROL_PLANE}, {MASTER}, True),
-        ("v1.23.1", {MASTER, CONTROL_PLANE, BALANCERS}, {MASTER}, True),
-        ("v1.24.1", {CONTROL_PLANE, BALANCERS}, {MASTER, CONTROL_PLANE}, True),
         ("v1.30.1", {CONTROL_PLANE, BALANCERS}, {CONTROL_PLANE}, True),
         ("v1.36.2", {CONTROL_PLANE, BALANCERS}, {CONTROL_PLANE}, False),
     ],
@@ -64,20 +61,9 @@ def test_declared_taint_is_set_only_while_registering() -> None:
     assert node_patch(marked(), own, Cluster("v1.36.2")) == {"spec": marked("own")["spec"]}
 
 
-@pytest.mark.parametrize(
-    ("version", "before", "after"),
-    [
-        ("v1.25.1", (MASTER, CONTROL_PLANE), (CONTROL_PLANE,)),
-        ("v1.25.1", (MASTER,), (CONTROL_PLANE,)),
-        ("v1.23.1", (MASTER, CONTROL_PLANE), (MASTER,)),
-        ("v1.24.1", (MASTER,), (MASTER,)),
-        ("v1.24.1", (), ()),
-    ],
-)
-def test_another_version_only_renames_the_taint(version: str, before: tuple[str, ...], after: tuple[str, ...]) -> None:
-    current = marked(*before)
-    patch = node_patch(current, node("control-plane"), Cluster(version), registering=False)
-    assert (current | patch)["spec"] == marked(*after)["spec"]
+@pytest.mark.parametrize("registering", [True, False])
+def test_the_former_taint_of_an_adopted_node_is_left_to_the_operator(registering: bool) -> None:
+    assert node_patch(marked(MASTER), node("control-plane"), Cluster("v1.36.2"), registering=registering) == {}
 
 
 def test_control_plane_that_runs_workloads_loses_a_restored_taint_but_keeps_the_operators() -> None:

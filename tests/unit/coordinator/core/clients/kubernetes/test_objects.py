@@ -49,32 +49,17 @@ def test_every_minor_gives_distinct_known_objects(minor: int) -> None:
     assert again == objects
 
 
-@pytest.mark.parametrize(
-    ("minor", "api", "kubelet_config", "status"),
-    [
-        (20, "kubeadm.k8s.io/v1beta2", "kubelet-config-1.20", True),
-        (22, "kubeadm.k8s.io/v1beta3", "kubelet-config-1.22", False),
-        (23, "kubeadm.k8s.io/v1beta3", "kubelet-config-1.23", False),
-        (24, "kubeadm.k8s.io/v1beta3", "kubelet-config", False),
-        (31, "kubeadm.k8s.io/v1beta4", "kubelet-config", False),
-        (38, "kubeadm.k8s.io/v1beta4", "kubelet-config", False),
-    ],
-)
-def test_kubeadm_config_maps_by_minor_version(minor: int, api: str, kubelet_config: str, status: bool) -> None:
-    objects = objects_by_name(a_cluster(minor))
-    data = objects[("ConfigMap", "kubeadm-config")]["data"]
-    assert yaml.safe_load(data["ClusterConfiguration"])["apiVersion"] == api
-    assert ("ConfigMap", kubelet_config) in objects
-    assert ("Role", f"kubeadm:{kubelet_config}") in objects
-    assert ("ClusterStatus" in data) == status
-    if status:
-        endpoints = yaml.safe_load(data["ClusterStatus"])["apiEndpoints"]
-        assert endpoints["m2"] == {"advertiseAddress": "10.0.0.2", "bindPort": 6443}
+@pytest.mark.parametrize(("minor", "api"), [(29, "v1beta3"), (30, "v1beta3"), (31, "v1beta4"), (38, "v1beta4")])
+def test_kubeadm_config_by_minor_version(minor: int, api: str) -> None:
+    assert configuration(a_cluster(minor))["apiVersion"] == f"kubeadm.k8s.io/{api}"
 
 
-@pytest.mark.parametrize(("minor", "present"), [(28, False), (29, True), (36, True)])
-def test_cluster_admins_binding_exists_from_1_29(minor: int, present: bool) -> None:
-    assert (("ClusterRoleBinding", "kubeadm:cluster-admins") in objects_by_name(a_cluster(minor))) == present
+def test_kubeadm_finds_the_objects_that_it_needs() -> None:
+    assert objects_by_name(a_cluster()).keys() >= {
+        ("ConfigMap", "kubelet-config"),
+        ("Role", "kubeadm:kubelet-config"),
+        ("ClusterRoleBinding", "kubeadm:cluster-admins"),
+    }
 
 
 def test_extra_arguments_take_the_form_of_the_api_version() -> None:
@@ -92,7 +77,7 @@ def test_extra_arguments_take_the_form_of_the_api_version() -> None:
         "readOnly": False,
     }
     assert new["etcd"]["local"]["extraArgs"] == [{"name": "quota-backend-bytes", "value": "1"}]
-    old = configuration(a_cluster(24, components=components))
+    old = configuration(a_cluster(29, components=components))
     assert old["apiServer"]["extraArgs"] == {"authorization-mode": "Node,RBAC", "v": "4"}
 
 
@@ -133,7 +118,7 @@ def test_kubelet_config_allows_cgroup_v1() -> None:
     assert kubelet(36, 1)["failCgroupV1"] is False
     assert kubelet(36, 1)["cgroupDriver"] == "cgroupfs"
     assert "failCgroupV1" not in kubelet(36, 2)
-    assert "failCgroupV1" not in kubelet(28, 1)
+    assert "failCgroupV1" not in kubelet(30, 1)
 
 
 def test_settings_are_applied_to_kube_proxy_config() -> None:

@@ -17,8 +17,8 @@ def cron_job(**metadata: Any) -> dict[str, Any]:
 
 
 def test_only_apis_removed_between_the_versions_are_listed() -> None:
-    assert {api.minor for api in removed_between(24, 26)} == {25, 26}
-    assert removed_between(35, 36) == []
+    assert {api.minor for api in removed_between(31, 32)} == {32}
+    assert removed_between(29, 31) == removed_between(32, 36) == []
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_uses_version_checks_managed_fields_and_last_applied(metadata: dict[str,
 
 
 class Api:
-    """Lists one object, or does not serve the kind."""
+    """Lists two objects, or does not serve the kind."""
 
     def __init__(self, served: bool = True) -> None:
         self.served = served
@@ -46,12 +46,10 @@ class Api:
     async def list(self, kind: str, **_: str) -> list[dict[str, Any]]:
         if not self.served:
             raise Unavailable("does not serve it")
-        return [cron_job()]
+        return [cron_job(name="current"), cron_job(managedFields=[{"manager": "helm", "apiVersion": OLD}])]
 
 
-async def test_all_objects_of_a_kind_without_successor_are_named() -> None:
-    api: Any = Api()
-    assert await objects_using(api, RemovedApi(25, "policy/v1beta1", "PodSecurityPolicy", "")) == ["shop/nightly"]
-    assert await objects_using(api, RemovedApi(25, OLD, "CronJob", "batch/v1")) == []
-    unserved: Any = Api(served=False)
-    assert await objects_using(unserved, RemovedApi(25, "policy/v1beta1", "PodSecurityPolicy", "")) == []
+@pytest.mark.parametrize(("served", "names"), [(True, ["shop/nightly"]), (False, [])])
+async def test_objects_that_use_a_served_api_are_named(served: bool, names: list[str]) -> None:
+    api: Any = Api(served)
+    assert await objects_using(api, RemovedApi(40, OLD, "CronJob", "batch/v1")) == names
