@@ -261,7 +261,7 @@ class FakeKubernetes:
     async def metrics(self) -> str:
         return self.metrics_
 
-    async def evict(self, namespace: str, name: str, api_version: str = "policy/v1") -> str:
+    async def evict(self, namespace: str, name: str) -> str:
         if name not in self.budgets:
             self.log.append(f"evict {name}")
             self.pods[:] = [pod for pod in self.pods if pod["metadata"]["name"] != name]
