@@ -45,7 +45,7 @@ from kubefort.model.service_addresses import (
     usable_addresses,
 )
 from kubefort.model.text import is_number
-from kubefort.model.versions import parse
+from kubefort.model.versions import minor_only, parse
 from kubefort.system import signatures
 
 MAX_TRUSTED_KEYS = 16
@@ -180,6 +180,7 @@ def _external(cluster: Cluster) -> Iterator[Problem]:
 
 def _version(text: str) -> Iterator[Problem]:
     try:
+        minor_only(text)  # so that v1.28 is reported as too old, and not as malformed
         version = parse(text)
     except InvalidInput as error:
         yield Problem("kubernetesVersion", f"{error.message}; {error.hint}")

@@ -23,6 +23,7 @@ SETTINGS = [
     ({"kubernetes_version": "latest"}, "error: kubernetesVersion: 'latest'"),
     ({"kubernetes_version": "1.36.2"}, 'error: kubernetesVersion: "1.36.2" must start with "v": v1.36.2'),
     ({"kubernetes_version": "v1.28.15"}, "error: kubernetesVersion: Kubernetes v1.28.15 is older than v1.29"),
+    ({"kubernetes_version": "v1.28"}, "error: kubernetesVersion: Kubernetes v1.28.0 is older than v1.29"),
     ({"kubernetes_version": "v1.38.0"}, "warning: kubernetesVersion: v1.38.0"),
     ({"kubernetes_version": "v1.39.0"}, "warning: kubernetesVersion: v1.39.0 is newer"),
     ({"name": "two\nlines"}, "error: name: "),
