@@ -13,7 +13,7 @@ from tests.lab.shell import until
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     with Lab("selftest") as lab:
-        lab.create_all({"one": "trixie", "two": "bookworm"})
+        lab.create_all({"one": "trixie", "two": "trixie"})
         yield lab
 
 

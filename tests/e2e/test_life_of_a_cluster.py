@@ -23,7 +23,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 
 WORD = "kept since the first day"
 

@@ -17,7 +17,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.errors import FAILED, INTERRUPTED, UNREACHABLE, fails
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 VERSION = CURRENT
 INIT = ("kfctl", "init", f"--bundle={BUNDLE}")
 

@@ -12,7 +12,7 @@ from tests.support.cluster import leftovers, web
 from tests.support.cluster.bare_host import PURGE
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 

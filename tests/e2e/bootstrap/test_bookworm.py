@@ -9,7 +9,7 @@ from tests.lab.artifacts import OLDEST
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from tests.support import cis
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 WORD = "plainly-to-be-read"
 
 

@@ -8,7 +8,7 @@ from tests.lab import Host, Lab, artifacts, debian, vm_image
 from tests.support.cluster import unattended
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")

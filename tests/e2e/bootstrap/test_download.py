@@ -19,7 +19,7 @@ from tests.support.servers import mirror
 from tests.support.servers.images import image
 from tests.support.servers.registry import Reply, Request, Server, docker_registry, serving
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 SUDO = {"SUDO_USER": "alice"}
 INCOMING = "/var/lib/kubefort/incoming"

@@ -11,7 +11,7 @@ from tests.support.cluster import blackout, checks
 from tests.support.cluster.errors import fails
 from tests.support.cluster.operator import BUNDLE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 PREFIX = "fd00:77::"
 GATEWAY = f"{PREFIX}1"

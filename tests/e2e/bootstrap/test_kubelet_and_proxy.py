@@ -12,7 +12,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 CA = "/etc/kubernetes/pki/ca.crt"
 
 

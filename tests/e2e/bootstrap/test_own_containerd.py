@@ -11,7 +11,7 @@ from tests.lab.artifacts import CURRENT, PREVIOUS_PATCH
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 CONFIG, DROP_IN = "/etc/containerd/config.toml", "/etc/containerd/conf.d/second.toml"
 ROOT, SOCKET, PASSWORD = "/var/data/containerd", "/run/own/containerd.sock", "EXAMPLE-NOT-A-SECRET"

@@ -15,7 +15,7 @@ from tests.support.cluster import checks, leftovers
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.releases import release
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 NEWER = f"{__version__}+newer"
 UNITS = ("kubefort-agent.service", "kubefort-vip.service", "kubefort-coordinator.service")
 SEARCH_PATHS = ("/etc", "/usr", "/opt", "/var/lib", "/run/kubefort", "/run/kubefort-vip", "/var/log/pods")

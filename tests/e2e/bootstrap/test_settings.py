@@ -15,7 +15,7 @@ from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap
 from tests.support.cluster.run_modes import active_modes
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 VERSION = CURRENT
 LOGS = "/var/log/kubernetes"
 TAINT = {"key": "dedicated", "value": "db", "effect": "NoSchedule"}

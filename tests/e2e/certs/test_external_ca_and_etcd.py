@@ -19,7 +19,7 @@ from tests.support.cluster import checks
 from tests.support.cluster.external_ca import ExternalCA
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 

@@ -21,7 +21,7 @@ from tests.support.cluster.load import Load
 from tests.support.cluster.operator import ADMIN, BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 
 @pytest.fixture(scope="module")

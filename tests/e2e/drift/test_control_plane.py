@@ -12,7 +12,7 @@ from tests.support.cluster import checks, leftovers
 from tests.support.cluster.drift import LATER, Case, assert_corrected
 from tests.support.cluster.operator import BUNDLE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 PKI = "/etc/kubernetes/pki"
 MANIFESTS = "/etc/kubernetes/manifests"

@@ -14,7 +14,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = pytest.mark.timeout(2400)
 
 SNAPSHOT = "before"
 SNAPSHOT_FILE = f"/var/lib/kubefort/snapshots/{SNAPSHOT}.tar"

@@ -13,7 +13,7 @@ from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 from tests.support.kfctl.fixes import commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 MEMBER, OLDER = "/var/lib/etcd/member", "/var/older-member"
 MARKER_S = 20.0

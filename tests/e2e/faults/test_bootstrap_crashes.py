@@ -20,7 +20,7 @@ from tests.support.cluster.crash_injection import (
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap, rejoin, reset, run_until_success
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 VERSION = CURRENT
 
 

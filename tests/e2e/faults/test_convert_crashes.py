@@ -26,7 +26,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.cluster.retry import run_until_success
 from tests.support.cluster.run_modes import COMPONENTS, active_modes, setting
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
+pytestmark = pytest.mark.timeout(3000)
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.errors import FAILED, fails
 from tests.support.cluster.operator import BUNDLE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 VERSION, NEXT = CURRENT, "v1.34.99"
 BUNDLES = "/var/lib/kubefort/coordinator/bundles"
 FILL = """until [ -e "$1" ]; do :; done

@@ -17,7 +17,7 @@ from tests.support.cluster import blackout, checks
 from tests.support.cluster.operator import ADMIN, JOIN, Operator
 from tests.support.cluster.run_modes import COMPONENTS, MODES, PROCESSES, active_modes, one_in_each, running
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 
 @pytest.fixture(scope="module")

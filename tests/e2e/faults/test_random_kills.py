@@ -24,7 +24,7 @@ from tests.support.cluster.faults import kill_agent, kill_coordinator
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.retry import bootstrap, rejoin, reset
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(4 * 3600)]
+pytestmark = pytest.mark.timeout(4 * 3600)
 INSTANTS = int(os.environ.get("KUBEFORT_INSTANTS", "3"))
 SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
 VERSION = CURRENT

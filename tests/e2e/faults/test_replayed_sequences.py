@@ -26,7 +26,7 @@ from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, database, faults, workloads
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = pytest.mark.timeout(2400)
 
 RELEASES = dict.fromkeys((PREVIOUS_MINOR, CURRENT), "3.5.16")
 SETTLE_S, SAME_S = 600.0, 150.0

@@ -25,7 +25,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.cluster.upgrade_faults import ROLLBACK, UPGRADE, all_faults, cells, survive
 from tests.support.cluster.upgrade_versions import NEW, OLD, SUITE
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(12 * 3600)]
+pytestmark = pytest.mark.timeout(12 * 3600)
 CELLS = int(os.environ.get("KUBEFORT_CELLS") or "30")
 ROUND = int(os.environ.get("KUBEFORT_ROUND") or "0")
 SPARED = os.environ.get("KUBEFORT_SPARE")

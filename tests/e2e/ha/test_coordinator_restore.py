@@ -12,7 +12,7 @@ from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.restores import back_up, connected, prepare_restore
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
+pytestmark = pytest.mark.timeout(3000)
 
 ENCRYPTION_CONFIG = "/var/lib/kubefort/secrets/encryption-config"
 

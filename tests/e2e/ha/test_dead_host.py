@@ -14,7 +14,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 from tests.support.kfctl.fixes import commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 DIRECTORY = "/var/lib/kubefort/coordinator"
 BUDGET = ("poddisruptionbudgets", "--namespace=kube-system")

@@ -13,7 +13,7 @@ from tests.lab.shell import LabError
 from tests.support.cluster import checks, endpoints
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 
-pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(1800)
 
 NAME = "api.example.org"
 

@@ -15,7 +15,7 @@ from tests.support.cluster.load import Load
 from tests.support.cluster.operator import BUNDLE, Operator
 from tests.support.cluster.run_modes import setting
 
-pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(1800)
 
 API, BALANCED = 6443, 8443
 CHANGES = (

@@ -9,7 +9,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 

@@ -14,7 +14,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.restores import back_up, confirm_operators, connected, prepare_new_host
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 
 def in_subnet_of(host: Host, last: int) -> str:

@@ -12,7 +12,7 @@ from tests.support.cluster import dead_host
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.restores import back_up, confirm_operators, prepare_new_host
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 
 
 def test_applications_survive_the_host_that_the_cluster_was_restored_on(lab: Lab, tmp_path: Path) -> None:

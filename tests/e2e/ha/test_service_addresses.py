@@ -20,7 +20,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, Operator
 from tests.support.cluster.services import NAME, service
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 POOL = 4
 DNS_QUERY = b"\x12\x34\1\0\0\1\0\0\0\0\0\0\x0akubernetes\7default\3svc\7cluster\5local\0\0\1\0\1"

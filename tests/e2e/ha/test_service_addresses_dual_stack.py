@@ -12,7 +12,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import services
 from tests.support.cluster.operator import BUNDLE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 IPV6 = "fd00:77::30"
 

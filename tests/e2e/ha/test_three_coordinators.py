@@ -17,7 +17,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.cluster.releases import release
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 DIRECTORY = "/var/lib/kubefort/coordinator"
 FAIL_OVER_S = 15.0

@@ -26,7 +26,7 @@ from tests.support.cluster.probe import Probe
 from tests.support.cluster.vip_monitor import HolderMonitor
 from tests.support.netns.address_monitor import MAX_DUAL_HOLDER_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 KILLS = int(os.environ.get("KUBEFORT_KILLS", "50"))
 SEED = os.environ.get("KUBEFORT_SEED") or time.strftime("%Y-%m-%d")
 MAX_UNHEALTHY_HOLDER_S = 10.0

@@ -19,7 +19,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import BUNDLE, JOIN, Operator
 from tests.support.kubeadm.preload import for_kubeadm
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 
 MANIFESTS, PKI = "/etc/kubernetes/manifests", "/etc/kubernetes/pki"
 BACKUP = f"{MANIFESTS}/kube-scheduler.yaml.backup"

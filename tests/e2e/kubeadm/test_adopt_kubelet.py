@@ -14,7 +14,7 @@ from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.run_modes import setting
 from tests.support.kubeadm.preload import for_kubeadm
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 KUBELET = "/var/lib/kubelet"
 
 

@@ -11,7 +11,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.kubeadm.cluster import KubeadmCluster
 from tests.support.kubeadm.preload import preload
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from tests.lab.racks import HOST_AS, PASSWORD, Router
 from tests.support.cluster import blackout, checks, racks, services
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 SCRIPT = """#!/bin/sh -e
 sysctl -qw net.ipv4.conf.all.ignore_routes_with_linkdown=1 net.ipv4.conf.all.rp_filter=2

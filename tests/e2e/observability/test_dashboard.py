@@ -20,7 +20,7 @@ from tests.support.kfctl.dashboard import Tab, chromium
 from tests.support.paths import REPOSITORY
 from tests.support.servers.processes import free_ports
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 SCREENSHOTS = REPOSITORY / "build" / "dashboard"
 VIEWER = ("kfctl", "--kfctl-config=/root/viewer.json")

@@ -16,7 +16,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.paths import REPOSITORY
 from tests.support.servers import prometheus
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 PAGE = (REPOSITORY / "docs/tasks/monitoring.md").read_text()
 

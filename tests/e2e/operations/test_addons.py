@@ -11,7 +11,7 @@ from tests.lab import Lab, artifacts, bundle
 from tests.support.cluster import checks
 from tests.support.cluster.operator import BUNDLE, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 FILE = "/root/addons/cluster.yaml"
 PASSWORD = "s3cr3t-of-the-chart"

@@ -14,7 +14,7 @@ from tests.support.cluster.operator import Operator
 from tests.support.cluster.rolling_reboot import boot_id
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 DEAD_WEBHOOK = REPOSITORY / "tests/data/workloads/dead-webhook.yaml"
 WEBHOOK = "gone.example.org"

@@ -9,7 +9,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from tests.support.cluster.operator import CLUSTER_FILE, Operator
 from tests.support.servers.proxy import tunnelling
 from tests.support.servers.registry import docker_registry
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 PASSWORD = "EXAMPLE p@ssword"
 HTPASSWD = "puller:$2b$04$/4V/1iLv2JP08UXfYJcsiuxc49J1nFf.Xy0Yw8ruzKtkHMJ9VeFd6"
 LOGIN = {"username": "puller", "passwordFile": "password"}

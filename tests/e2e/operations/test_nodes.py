@@ -12,7 +12,7 @@ from tests.support.cluster import checks, web
 from tests.support.cluster.load import Available, Load
 from tests.support.cluster.operator import JOIN, Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import services
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture(scope="module")

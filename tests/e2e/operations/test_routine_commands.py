@@ -18,7 +18,7 @@ from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.run_modes import setting
 
-pytestmark = [pytest.mark.timeout(2400), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(2400)
 
 MODES = {"cp1": "static-pod", "cp2": "systemd", "cp3": "docker"}
 HEAD = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster"}

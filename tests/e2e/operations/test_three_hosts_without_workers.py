@@ -12,7 +12,7 @@ from tests.support.cluster import blackout, checks, rolling_reboot, services
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 from tests.support.kfctl.fixes import commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 TAINT = "node-role.kubernetes.io/control-plane"
 

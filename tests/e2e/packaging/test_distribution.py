@@ -19,7 +19,7 @@ from tests.lab import debian
 from tests.lab.shell import run
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 TOOLS = (
     *("gpg=gnupg", "gpg-agent=gnupg", "apt-ftparchive=apt-utils", "rpmsign=rpm", "createrepo_c=createrepo-c"),
     *("dnf=dnf", "qemu-aarch64=qemu-user", "/usr/aarch64-linux-gnu/lib/libc.so.6=libc6-arm64-cross"),

@@ -12,7 +12,7 @@ from kubefort.system import files
 from tests.lab.shell import run, run_coded
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 PUBLISHED = {
     *(f"kubefort_{__version__}_{name}.{kind}" for name in ("amd64", "arm64") for kind in ("deb", "cdx.json")),
     *(f"kubefort-{__version__}-1.{name}.rpm" for name in ("x86_64", "aarch64")),

@@ -28,7 +28,7 @@ from tests.support.cluster.restores import BACKUP, SECRET
 from tests.support.damage import DAMAGES, empty
 from tests.support.kfctl.fixes import commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 WALKED = (
     *("etc/kubernetes", "etc/cni", "etc/kubefort", "opt/kubefort", "var/lib/kubefort", "var/lib/kubefort-vip"),

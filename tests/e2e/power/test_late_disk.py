@@ -15,7 +15,7 @@ from tests.support.cluster import checks, late_disk, run_modes
 from tests.support.cluster.operator import Operator
 from tests.support.kfctl.fixes import commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 ETCD = "/var/lib/etcd"
 OTHERS = ("/var/lib/kubelet", "/var/lib/kubefort", "/etc/kubernetes", "/var/lib/containerd")

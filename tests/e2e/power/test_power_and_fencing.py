@@ -13,7 +13,7 @@ from tests.support.cluster.errors import fails
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.power import Witness, requests
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from tests.support.cluster import database, registry
 from tests.support.cluster.operator import Operator
 from tests.support.kfctl.fixes import commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 
 CONTAINERD = "/var/lib/containerd"
 RECORDS = f"{CONTAINERD}/io.containerd.metadata.v1.bolt/meta.db"

@@ -16,7 +16,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 PAGE = (REPOSITORY / "docs/tasks/shutdown.md").read_text()
 LOG = "/var/lib/stops/log"

@@ -9,7 +9,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import blackout, checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")

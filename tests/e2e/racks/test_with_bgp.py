@@ -14,7 +14,7 @@ from tests.support.cluster import blackout, checks, racks, services
 from tests.support.cluster.load import Load
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(1800)
 
 
 @pytest.fixture(scope="module")

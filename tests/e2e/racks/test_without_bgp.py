@@ -12,7 +12,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import blackout, checks, racks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.timeout(1800), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(1800)
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 BROKEN = "/root/broken"

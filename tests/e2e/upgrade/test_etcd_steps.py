@@ -12,7 +12,7 @@ from tests.lab.artifacts import CURRENT, PREVIOUS_PATCH
 from tests.support.cluster import checks, web
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 OLD, NEW = PREVIOUS_PATCH, CURRENT
 UPGRADE = ("kfctl", "upgrade", "apply", NEW)

@@ -8,7 +8,7 @@ from tests.lab import Lab, artifacts, bundle
 from tests.support.cluster import checks, web
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(5400)]
+pytestmark = pytest.mark.timeout(5400)
 
 VERSIONS = [*{artifacts.minor(version): version for version in artifacts.PACKAGED}.values()]
 

@@ -12,7 +12,7 @@ from tests.support.cluster import checks, run_modes, web
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(4200)]
+pytestmark = pytest.mark.timeout(4200)
 
 OLD, PATCH, BETWEEN, NEW = "v1.32.2", "v1.32.3", PREVIOUS_MINOR, CURRENT
 UMOUNT = "/usr/bin/umount"

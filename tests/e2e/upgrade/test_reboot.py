@@ -12,7 +12,7 @@ from tests.lab.artifacts import CURRENT
 from tests.lab.shell import until
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 

@@ -9,7 +9,7 @@ from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, run_modes, web
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = pytest.mark.timeout(2400)
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 GATE_LOG = "/var/lib/kubefort/gate-hosts"

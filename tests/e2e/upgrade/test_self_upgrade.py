@@ -14,7 +14,7 @@ from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.releases import FIRST, first_release, release
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 BAD, GOOD = f"{__version__}+bad", f"{__version__}+good"
 

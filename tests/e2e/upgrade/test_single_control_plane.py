@@ -11,7 +11,7 @@ from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000)]
+pytestmark = pytest.mark.timeout(3000)
 
 OLD, NEW = PREVIOUS_MINOR, CURRENT
 

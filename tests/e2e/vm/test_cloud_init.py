@@ -8,7 +8,7 @@ from tests.lab import Lab, artifacts, vm
 from tests.support.cluster import unattended
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 
 def test_first_boot_installs_waits_through_a_power_cut_and_joins_once(lab: Lab) -> None:

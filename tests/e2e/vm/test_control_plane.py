@@ -11,7 +11,7 @@ from tests.support.cluster import checks, first_hour, kernel, leftovers
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.run_modes import setting
 
-pytestmark = [pytest.mark.vm, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 # On an emulated CPU, a short lease expires while the control plane starts, and a long one delays a restarted
 # controller manager by its whole duration. A single control-plane host needs no leader election.

@@ -16,7 +16,7 @@ from tests.support.cluster import checks, kernel
 from tests.support.cluster.operator import Operator, package
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(5400)]
+pytestmark = pytest.mark.timeout(5400)
 
 CHECKOUT = "/root/kubefort"
 

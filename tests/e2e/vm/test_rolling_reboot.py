@@ -9,7 +9,7 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import rolling_reboot, services
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(7200)]
+pytestmark = pytest.mark.timeout(7200)
 
 
 def test_rebooting_all_hosts_causes_no_downtime(lab: Lab) -> None:

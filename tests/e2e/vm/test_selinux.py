@@ -12,7 +12,7 @@ from tests.support.cluster import checks, kernel
 from tests.support.cluster.operator import Operator
 from tests.support.paths import REPOSITORY
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 POD = f"daemonset/{kernel.NAME}"
 DENIAL = re.compile(r"denied +(\{.*?\}).* scontext=\w+:\w+:(\w+).* tcontext=\w+:\w+:(\w+).* tclass=(\w+)")

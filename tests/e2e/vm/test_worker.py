@@ -14,7 +14,7 @@ from tests.lab import CommandError, Host, Lab, artifacts, until
 from tests.support.cluster import first_hour, kernel, leftovers
 from tests.support.cluster.operator import Operator
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.timeout(3600)
 
 CONTAINERD = "2."
 STACKING = "kernel.apparmor_restrict_unprivileged_unconfined"

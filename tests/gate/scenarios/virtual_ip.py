@@ -12,6 +12,7 @@ from tests.support.cluster.load import Load
 from tests.support.cluster.operator import ADMIN, Operator
 from tests.support.cluster.run_modes import active_modes
 from tests.support.cluster.vip_monitor import HolderMonitor
+from tests.support.netns.address_monitor import MAX_DUAL_HOLDER_S
 
 
 def _holder(operator: Operator) -> str:
@@ -60,6 +61,7 @@ def _freeze_on_the_holder(operator: Operator, process: str) -> None:
                 host.run("pkill", "-CONT", "-x", process)
         load.settle()
         assert load.missed() == 0
+    assert monitor.longest.get("two holders", 0.0) <= MAX_DUAL_HOLDER_S
     checks.api_servers_ready(operator)
 
 
