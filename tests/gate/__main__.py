@@ -13,20 +13,23 @@ from tests.gate.runner import Gate, Route
 from tests.support.paths import REPOSITORY
 from tests.tools import record
 
+TESTS = "tests/gate/test_journeys.py"
 SCENARIOS = [f"{journey.name}/{scenario.__name__}" for journey in JOURNEYS for scenario in journey.scenarios]
 SETTINGS = ("STEP", "PYTEST_ADDOPTS")
 """Variables that would change what a journey tests."""
 
 
 def arguments(scenarios: list[str]) -> tuple[str, ...]:
-    return (*record.PYTEST, "-x", *(f"tests/gate/test_journeys.py::test_scenario[{each}]" for each in scenarios))
+    return (*record.PYTEST, "-x", *(f"{TESTS}::test_scenario[{each}]" for each in scenarios))
 
 
 def route(journey: Journey) -> Route:
-    """A journey's code is its cluster, its list of scenarios, and their modules."""
+    """A journey's code is its cluster, its list of scenarios, their modules, and the check of health between them."""
     own = [each for each in SCENARIOS if each.startswith(f"{journey.name}/")]
     modules = (sys.modules[scenario.__module__] for scenario in journey.scenarios)
-    code = "\n".join([*own, inspect.getsource(journey.cluster), *map(inspect.getsource, modules)])
+    code = "\n".join(
+        [*own, (REPOSITORY / TESTS).read_text(), inspect.getsource(journey.cluster), *map(inspect.getsource, modules)]
+    )
     return Route(arguments(own), hashlib.sha256(code.encode()).hexdigest()[:16])
 
 

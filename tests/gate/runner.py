@@ -38,9 +38,10 @@ class Gate:
         self._top, self._routes, self._product = top, routes, record.digest(top)
 
     def result(self, name: str) -> Result | None:
-        """Return the journey's last result on this product."""
+        """Return the journey's latest attempt on this product, here or in RECORD. In a tie, a failure counts."""
         found = (record.load(self._top / file).get(name) for file in (f"{RESULTS}/{name}.json", RECORD))
-        return next((each for each in found if each and each.product == self._product), None)
+        attempts = (each for each in found if each and each.product == self._product)
+        return max(attempts, key=lambda each: (len(each.repeats), each.result == "failed"), default=None)
 
     def state(self, name: str) -> str:
         return record.state(self.result(name), self._routes[name].code)
@@ -56,8 +57,9 @@ class Gate:
                 self._travel(name)
         results = {name: result for name in self._routes if (result := self.result(name))}
         self._report(results)
-        if keep and results != record.load(self._top / RECORD):
-            record.write(self._top / RECORD, results)
+        valid = {name: result for name, result in results.items() if self.state(name) in ("passed", "failed")}
+        if keep and valid != record.load(self._top / RECORD):
+            record.write(self._top / RECORD, valid)
             print(f"{RECORD} has changed. Run `make generate`, and commit it with the pages.")
         return 0 if all(self.state(name) == "passed" for name in names) else 1
 

@@ -28,8 +28,8 @@ def check_health(operator: Operator) -> None:
     """Judge from a pod, from a client outside, and with kfctl."""
     checks.cluster_works(operator)
     assert checks.kubelets(operator) == {operator.version}
-    if address := services.assigned(operator).get(services.NAME):
-        services.wait_for_page(operator, address)
+    if operator.get("services", f"--field-selector=metadata.name={services.NAME}")["items"]:
+        services.wait_for_page(operator, services.address_of(operator))
     checks.nothing_to_change(operator, 120)
     operator.retry("kfctl status finds no error", lambda: operator.first.run("kfctl", "status"), 120)
 

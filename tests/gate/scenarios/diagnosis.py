@@ -11,6 +11,9 @@ from tests.support.cluster import restores
 from tests.support.cluster.findings import errors, frozen
 from tests.support.cluster.operator import Operator
 
+VRRP_KEYS = "/var/lib/kubefort/coordinator/secrets/[sv]*-key-[0-9]"
+"""The keys of the virtual IP and of the Service addresses."""
+
 
 def doctor_tries_pods_on_all_nodes(operator: Operator) -> None:
     output = operator.first.run("sh", "-c", "kfctl doctor 2>&1")
@@ -37,7 +40,7 @@ def a_support_bundle_has_no_keys(operator: Operator) -> None:
     script = (
         f"grep -hv -e ^- -e '^#' {keys} | awk 'length > 40';"
         "grep -rho 'secret: .*' /var/lib/kubefort/secrets | cut -c9-;"
-        "cat /var/lib/kubefort/coordinator/secrets/vip-key-* | od -An -v -tx1 -w32 | tr -d ' '"
+        f"for key in {VRRP_KEYS}; do test -s $key; od -An -v -tx1 -w32 $key | tr -d ' '; done"
     )
     values = host.run("sh", "-ec", script).split()
     assert len(values) > 10

@@ -5,7 +5,10 @@ Each request opens a new connection, verifies the certificate, and is not retrie
 
 from __future__ import annotations
 
+import http.client
 import itertools
+import json
+import socket
 import ssl
 import threading
 import time
@@ -15,13 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-import httpx
-
 from tests.lab import LabError
 from tests.support.cluster.stack import SITE
 
 TIMEOUT_S = 5.0
-PAGES_PER_S, ROWS_PER_S = 10, 4
+PAGES_PER_S, ROWS_PER_S = 5, 2
 
 
 @dataclass(frozen=True)
@@ -60,13 +61,7 @@ class Customers:
         self.failed_writes: list[str] = []
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=work, daemon=True) for work in (self._browse, self._write)]
-        self._client = httpx.Client(
-            base_url=f"https://{address}",
-            headers={"Host": SITE, "Connection": "close"},
-            verify=ssl.create_default_context(cadata=certificate),
-            timeout=TIMEOUT_S,
-            trust_env=False,
-        )
+        self._address, self._tls = address, ssl.create_default_context(cadata=certificate)
 
     def __enter__(self) -> Customers:
         for thread in self._threads:
@@ -77,17 +72,23 @@ class Customers:
         self._stop.set()
         for thread in self._threads:
             thread.join()
-        self._client.close()
 
     def request(self, method: str, path: str) -> Any:
         """Return the JSON of the answer. Raises LabError."""
+        connection = http.client.HTTPConnection(SITE)
         try:
-            answer = self._client.request(method, path, extensions={"sni_hostname": SITE})
-        except httpx.HTTPError as error:
+            with socket.create_connection((self._address, 443), TIMEOUT_S) as plain:
+                connection.sock = self._tls.wrap_socket(plain, server_hostname=SITE)
+            connection.request(method, path)
+            answer = connection.getresponse()
+            body = answer.read()
+        except (OSError, http.client.HTTPException) as error:
             raise LabError(f"{type(error).__name__}: {error}") from None
-        if not answer.is_success:
-            raise LabError(f"{answer.status_code}: {answer.text[:100]}")
-        return answer.json()
+        finally:
+            connection.close()
+        if answer.status != 200:
+            raise LabError(f"{answer.status}: {body[:100].decode(errors='replace')}")
+        return json.loads(body)
 
     def lost(self) -> set[str]:
         """Return the acknowledged rows that the database lacks. Raises LabError."""

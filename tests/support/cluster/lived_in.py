@@ -121,7 +121,7 @@ def _measure(operator: Operator, event: str, action: Callable[[], None], off: Se
             action()
             _wait_for_recovery(operator, visitors)
             outcome.lost_rows = len(visitors.lost())
-        except LabError as error:
+        except (LabError, AssertionError) as error:
             outcome.needed_a_person, outcome.problem = 1, str(error)
         end = time.time()
 

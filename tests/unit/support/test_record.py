@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.gate import runner
 from tests.gate.runner import Gate, Route
@@ -190,6 +191,18 @@ def test_a_later_failure_outranks_a_committed_pass(top: Path) -> None:
     assert gate(top, a=once).run(["a"], again=True, keep=False) == 1
     assert record.load(top / runner.RECORD)["a"].result == "passed"
     assert gate(top, a=once).state("a") == "failed"
+
+
+def test_a_failure_from_another_machine_outranks_a_pass_here(top: Path) -> None:
+    assert gate(top, a="pass").run(["a"]) == 0
+    passed = record.load(top / runner.RECORD)["a"]
+    record.write(top / runner.RECORD, {"a": replace(passed, result="failed", reason="failed in drift")})
+    assert gate(top, a="pass").state("a") == "failed"
+
+
+def test_the_record_drops_the_pass_of_a_journey_that_has_changed(top: Path) -> None:
+    assert gate(top, a="pass", b="pass").run(["a", "b"]) == gate(top, a="pass", b="1").run(["a"]) == 0
+    assert record.load(top / runner.RECORD).keys() == {"a"}
 
 
 def test_the_probe_asks_running_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

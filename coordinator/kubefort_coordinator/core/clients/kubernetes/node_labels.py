@@ -7,7 +7,7 @@ from kubefort.model.document import Object
 from kubefort.model.operation import NodeChange
 from kubefort.model.spec import Node
 from kubefort.model.status import CONTAINERD_SOCKET, NodeStatus
-from kubefort.model.versions import NO_BALANCERS, ROLE_KEY, parse, rules
+from kubefort.model.versions import FORMER_ROLE_KEY, NO_BALANCERS, ROLE_KEY, parse, rules
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 
@@ -46,8 +46,9 @@ def _object(taint: Taint) -> Object:
 def workloads_change(cluster: Cluster, own: tuple[Taint, ...]) -> NodeChange:
     """Return the change that makes a control-plane node follow `controlPlaneWorkloads`. Its `own` taints stay."""
     if cluster.control_plane_workloads:
-        kept = tuple(each for each in own if each.key == ROLE_KEY)
-        return NodeChange({NO_BALANCERS: None}, kept, (f"{ROLE_KEY}:NoSchedule",))
+        keys = (ROLE_KEY, FORMER_ROLE_KEY)  # an adopted node can still have the former taint
+        kept = tuple(each for each in own if each.key in keys)
+        return NodeChange({NO_BALANCERS: None}, kept, tuple(f"{key}:NoSchedule" for key in keys))
     return NodeChange({ROLE_KEY: "", NO_BALANCERS: ""}, (_ROLE_TAINT,))
 
 

@@ -15,6 +15,7 @@ from kubefort_coordinator.core.clients.kubernetes.node_labels import (
     label_change_patch,
     merge_taints,
     node_patch,
+    workloads_change,
 )
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
@@ -64,6 +65,11 @@ def test_declared_taint_is_set_only_while_registering() -> None:
 @pytest.mark.parametrize("registering", [True, False])
 def test_the_former_taint_of_an_adopted_node_is_left_to_the_operator(registering: bool) -> None:
     assert node_patch(marked(MASTER), node("control-plane"), Cluster("v1.36.2"), registering=registering) == {}
+
+
+def test_allowing_workloads_also_removes_the_former_taint() -> None:
+    change = workloads_change(Cluster("v1.36.2", control_plane_workloads=True), ())
+    assert label_change_patch(marked(MASTER, CONTROL_PLANE, "own"), change)["spec"] == marked("own")["spec"]
 
 
 def test_control_plane_that_runs_workloads_loses_a_restored_taint_but_keeps_the_operators() -> None:
