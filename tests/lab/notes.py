@@ -1,4 +1,4 @@
-"""Note what really ran, for the records of the gate and the extended suite. Nothing is noted unless VARIABLE names a file."""
+"""Note what really ran, for the recorded results. Nothing is noted unless VARIABLE names a file."""
 
 from __future__ import annotations
 

@@ -127,7 +127,7 @@ def _measure(operator: Operator, event: str, action: Callable[[], None], off: Se
 
     def node(commit: Commit) -> str:
         address = ipaddress.ip_address(commit.server)
-        return next(name for name, subnet in subnets.items() if address in ipaddress.ip_network(subnet))
+        return next(str(name) for name, subnet in subnets.items() if address in ipaddress.ip_network(subnet))
 
     replaced = customers.failovers(visitors.commits)
     outcome.seconds = round(end - begin)

@@ -182,7 +182,7 @@ def test_results_of_several_machines_pass_the_gate_together(
     assert gate(top, a="pass", b="pass").state("b") == "never run"
     shutil.copy(other / runner.RESULTS / "b.json", top / runner.RESULTS)
     assert gate(top, a="pass", b="pass").run(["a", "b"]) == 0
-    assert (travelled(top), record.load(top / runner.RECORD).keys()) == (["a"], {"a", "b"})
+    assert (travelled(top), [*record.load(top / runner.RECORD)]) == (["a"], ["a", "b"])
 
 
 def test_a_later_failure_outranks_a_committed_pass(top: Path) -> None:
