@@ -24,7 +24,7 @@ def _add_secret(operator: Operator, name: str) -> None:
 
 
 def a_snapshot_brings_back_a_lost_quorum(operator: Operator) -> None:
-    """The restore refuses a healthy etcd, and hosts that nobody has named. Those rejoin when they return."""
+    """The restore refuses a healthy etcd, and lost hosts that the operator has not named. Those rejoin at boot."""
 
     def revision() -> int:
         return int(json.loads(operator.kubectl("get", "--raw=/api/v1/configmaps"))["metadata"]["resourceVersion"])

@@ -17,4 +17,4 @@ def test_each_promise_has_a_scenario_or_an_integration_test() -> None:
         scenarios, files = (re.findall(r"`(.+?)`", cell) for cell in cells)
         assert scenarios or files
         assert {*scenarios} <= {*SCENARIOS}
-        assert [name for name in files if not (REPOSITORY / "tests/integration" / name).is_file()] == []
+        assert [name for name in files if not (REPOSITORY / name).is_file()] == []
