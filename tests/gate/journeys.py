@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from tests.gate import clusters
 from tests.gate.scenarios import (
+    adopted,
     applications,
     crashes,
     diagnosis,
@@ -100,6 +101,7 @@ JOURNEYS = (
         clusters.four_hosts_adopted_from_kubeadm,
         (
             rollouts.an_upgrade_is_rolled_back,
+            adopted.applications_survive_the_first_host,
             joining.a_removed_worker_keeps_no_credentials,
         ),
     ),
