@@ -1,4 +1,4 @@
-"""New settings under load, and a restore that keeps the data of the surviving member. The tests run in order."""
+"""A rollback and new settings under load, and a restore that keeps the surviving member's data. Run in order."""
 
 from __future__ import annotations
 
@@ -9,22 +9,31 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab import Lab
-from tests.lab.artifacts import CURRENT
+from tests.lab import Lab, bundle
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, restores, web
 from tests.support.cluster.operator import CLUSTER_FILE, Operator
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = pytest.mark.timeout(2400)
 
 
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
-    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
     web.deploy(operator)
     yield operator
     print(operator.steps.table())
+
+
+def test_rollback_causes_no_downtime(operator: Operator) -> None:
+    operator.add_bundle(bundle.ensure(CURRENT))
+    operator.kfctl("upgrade", "apply", CURRENT, "--yes", timeout=900)
+    with web.no_downtime(operator, "rollback"):
+        operator.kfctl("upgrade", "rollback", timeout=900)
+    assert checks.kubelets(operator) == {PREVIOUS_MINOR}
+    checks.healthy(operator)
 
 
 def test_new_settings_cause_no_downtime(operator: Operator) -> None:
