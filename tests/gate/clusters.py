@@ -18,28 +18,14 @@ from tests.support.kubeadm import adoption
 
 
 @contextmanager
-def five_hosts_from_the_package(lab: Lab) -> Iterator[Operator]:
+def four_hosts_from_the_package(lab: Lab) -> Iterator[Operator]:
     """Follow the README: install the package, run `kfctl init`, and run `kfctl join` on each other host."""
-    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 2)
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 1)
     services.configure(operator, 10)
     operator.build()
     checks.deploy_echo(operator)
-    services.publish(operator)
-    yield operator
-
-
-@contextmanager
-def four_hosts_from_one_file(lab: Lab) -> Iterator[Operator]:
-    def listed(*command: str) -> Any:
-        return json.loads(operator.first.run("kfctl", *command, "list", "-o", "json"))
-
-    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 1)
-    operator.build_from_file()
-    checks.deploy_echo(operator)
     web.deploy(operator)
-    assert [(each["kind"], each["status"]) for each in listed("operation")] == [("bootstrap", "succeeded")]
-    tokens = sorted((each["role"], each["usesLeft"]) for each in listed("token"))
-    assert tokens == [("control-plane", 1), ("worker", 1)], "only those of the join commands that init printed last"
+    services.publish(operator)
     yield operator
 
 
@@ -62,10 +48,17 @@ def one_host_in_each_run_mode(lab: Lab) -> Iterator[Operator]:
 @contextmanager
 def three_hosts_with_one_coordinator(lab: Lab) -> Iterator[Operator]:
     """Keep the coordinator on the first host, where a test can stop it at a step of its choice."""
+
+    def listed(command: str) -> Any:
+        return json.loads(operator.first.run("kfctl", command, "list", "-o", "json"))
+
     operator = Operator.with_hosts(lab, "trixie", PREVIOUS_MINOR, 3, 0)
     operator.settings["store"] = "sqlite"
     operator.build_from_file()
     checks.deploy_echo(operator)
+    assert [(each["kind"], each["status"]) for each in listed("operation")] == [("bootstrap", "succeeded")]
+    tokens = sorted((each["role"], each["usesLeft"]) for each in listed("token"))
+    assert tokens == [("control-plane", 1), ("worker", 1)], "only those of the join commands that init printed last"
     yield operator
 
 

@@ -41,26 +41,19 @@ class Journey:
 JOURNEYS = (
     Journey(
         "quickstart",
-        clusters.five_hosts_from_the_package,
+        clusters.four_hosts_from_the_package,
         (
             joining.the_cluster_is_as_the_readme_says,
             joining.a_second_run_changes_nothing,
             diagnosis.doctor_tries_pods_on_all_nodes,
+            rollouts.an_upgrade_fails_no_request,
+            diagnosis.frozen_processes_are_reported_at_once,
             healing.the_first_host_dies,
             healing.all_hosts_lose_power,
             healing.drift_is_repaired,
-            healing.the_pod_network_and_dns_are_repaired,
+            healing.the_pod_network_is_repaired,
+            healing.the_service_of_dns_is_repaired,
             joining.a_worker_leaves_and_joins_again,
-        ),
-        core=True,
-    ),
-    Journey(
-        "upgrade",
-        clusters.four_hosts_from_one_file,
-        (
-            rollouts.an_upgrade_fails_no_request,
-            virtual_ip.stalls_and_overload_break_no_connection,
-            diagnosis.frozen_processes_are_reported_at_once,
         ),
         core=True,
     ),
@@ -90,6 +83,7 @@ JOURNEYS = (
         "disasters",
         clusters.three_hosts_with_one_coordinator,
         (
+            virtual_ip.stalls_and_overload_break_no_connection,
             crashes.an_upgrade_survives_faults_between_its_phases,
             crashes.a_conversion_survives_crashes_at_every_step,
             restores.a_snapshot_brings_back_a_lost_quorum,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support.cluster import blackout, checks, dead_host, drift
+from tests.support.cluster import blackout, dead_host, drift
 from tests.support.cluster.drift import Case
 from tests.support.cluster.operator import Operator
 
@@ -31,9 +31,12 @@ def drift_is_repaired(operator: Operator) -> None:
     drift.assert_corrected(operator, host, Case("lost sysctl", f"echo 0 >{FORWARDING}", f"grep -q 1 {FORWARDING}"))
 
 
-def the_pod_network_and_dns_are_repaired(operator: Operator) -> None:
-    """Run no doctor meanwhile, because any new pod would give cni0 its address back."""
-    operator.workers[0].run("ip", "address", "flush", "dev", "cni0")
+def the_pod_network_is_repaired(operator: Operator) -> None:
+    """Expect the agent's event, because any new pod would also give cni0 its address back."""
+    case = Case("lost address", "ip address flush dev cni0", "ip -4 address show cni0 | grep inet", "lacks the address")
+    drift.assert_corrected(operator, operator.workers[0], case)
+
+
+def the_service_of_dns_is_repaired(operator: Operator) -> None:
     operator.kubectl("delete", "service", "kube-dns", "--namespace=kube-system")
     operator.retry("the Service of DNS is back", lambda: operator.get("service", "kube-dns", "-n=kube-system"), 120)
-    checks.pod_network_works(operator, 120)
