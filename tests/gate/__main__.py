@@ -15,7 +15,7 @@ from tests.tools import record
 
 TESTS = "tests/gate/test_journeys.py"
 SCENARIOS = [f"{journey.name}/{scenario.__name__}" for journey in JOURNEYS for scenario in journey.scenarios]
-SETTINGS = ("STEP", "PYTEST_ADDOPTS")
+SETTINGS = ("STEP", "KUBEFORT_SEED", "PYTEST_ADDOPTS")
 """Variables that would change what a journey tests."""
 
 
@@ -40,14 +40,16 @@ def main() -> int:
     parser.add_argument("--core", action="store_true", help="run only the journeys of CI, and change no committed file")
     parser.add_argument("--again", action="store_true", help="also run what has passed")
     options = parser.parse_args()
+    changed = [name for name in SETTINGS if os.environ.get(name)]
+    os.environ.setdefault("KUBEFORT_SEED", record.digest(REPOSITORY))  # a second attempt meets the same faults
     if options.only and {*options.only} <= {*SCENARIOS}:
         print("Single scenarios do not count for the gate.", flush=True)
         os.execv(sys.executable, [sys.executable, *arguments(options.only)])
     if unknown := [name for name in options.only if name not in routes]:
         expected = "\n  ".join([f"journeys ({', '.join(routes)}), or only scenarios:", *SCENARIOS])
         parser.error(f"cannot run {unknown[0]}: expected {expected}")
-    if found := [name for name in SETTINGS if os.environ.get(name)]:
-        parser.error(f"cannot run the gate: {found[0]} changes what it tests; unset it")
+    if changed:
+        parser.error(f"cannot run the gate: {changed[0]} changes what it tests; unset it")
     names = options.only or [journey.name for journey in JOURNEYS if journey.core or not options.core]
     gate = Gate(REPOSITORY, routes)
     return record.interruptible(lambda: gate.run(names, again=options.again, keep=not options.core))

@@ -1,11 +1,12 @@
 """Run the journeys that have not passed on this state of the product, and say whether the gate has passed.
 
-Each journey has its own file in RESULTS, so that the results of several machines can be copied together.
+RESULTS has a file for each journey, product and machine, so that no run and no copy overwrites an earlier failure.
 `make gate` also keeps those of the current product in RECORD, which is committed, so that another clone can go on.
 """
 
 from __future__ import annotations
 
+import platform
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -39,9 +40,11 @@ class Gate:
 
     def result(self, name: str) -> Result | None:
         """Return the journey's latest attempt on this product, here or in RECORD. In a tie, a failure counts."""
-        found = (record.load(self._top / file).get(name) for file in (f"{RESULTS}/{name}.json", RECORD))
+        files = (*(self._top / RESULTS).glob(f"{name}.*.json"), self._top / RECORD)
+        found = (record.load(file).get(name) for file in files)
         attempts = (each for each in found if each and each.product == self._product)
-        return max(attempts, key=lambda each: (len(each.repeats), each.result == "failed"), default=None)
+        code = self._routes[name].code
+        return max(attempts, key=lambda one: (len(one.repeats), one.result == "failed", one.code == code), default=None)
 
     def state(self, name: str) -> str:
         return record.state(self.result(name), self._routes[name].code)
@@ -57,14 +60,14 @@ class Gate:
                 self._travel(name)
         results = {name: result for name in self._routes if (result := self.result(name))}
         self._report(results)
-        valid = {name: result for name, result in results.items() if self.state(name) in ("passed", "failed")}
-        if keep and valid != record.load(self._top / RECORD):
-            record.write(self._top / RECORD, valid)
+        if keep and results != record.load(self._top / RECORD):
+            record.write(self._top / RECORD, results)
             print(f"{RECORD} has changed. Run `make generate`, and commit it with the pages.")
         return 0 if all(self.state(name) == "passed" for name in names) else 1
 
     def _travel(self, name: str) -> None:
-        route, last, file = self._routes[name], self.result(name), self._top / RESULTS / f"{name}.json"
+        route, last = self._routes[name], self.result(name)
+        file = self._top / RESULTS / f"{name}.{self._product}.{platform.node()}.json"
         repeats = () if last is None else (*last.repeats, *([last.reason] if last.reason else []))
         commit = record.git(self._top, "rev-parse", "HEAD")[:12]
         result = Result("failed", commit, route.code, record.today(), 0, INTERRUPTED, {}, self._product, repeats)

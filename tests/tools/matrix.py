@@ -7,6 +7,7 @@ import re
 import sys
 
 from tests.gate import runner
+from tests.gate.__main__ import route
 from tests.gate.journeys import JOURNEYS
 from tests.support.paths import REPOSITORY
 from tests.tools.record import RECORD, Result, load
@@ -37,6 +38,8 @@ def _seen(record: dict[str, Result], subject: str, *, short: bool) -> set[str]:
 
 def render(gate: dict[str, Result], extended: dict[str, Result], *, short: bool) -> str:
     """Return Markdown. The short form has only minor versions, and does not list what failed."""
+    codes = {journey.name: route(journey).code for journey in JOURNEYS}
+    gate = {name: each for name, each in gate.items() if codes.get(name) == each.code}
     passed = sum(each.result == "passed" for each in gate.values())
     if passed == len(JOURNEYS):
         text = f"The gate passed on one build ({_period(gate)})."

@@ -1,4 +1,4 @@
-"""A few points of the crash matrices in tests/e2e/faults. KUBEFORT_SEED, or else today's date, chooses them."""
+"""A few points of the crash matrices in tests/e2e/faults. The digest of the product chooses them."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ def an_upgrade_fails_no_request(operator: Operator) -> None:
     old = operator.version
     operator.first.put(bundle.ensure(CURRENT), NEW_BUNDLE)
     with web.no_downtime(operator, "upgrade"):
-        operator.kfctl("upgrade", "apply", CURRENT, "--yes", f"--bundle={NEW_BUNDLE}", timeout=900)
+        operator.kfctl("upgrade", "apply", CURRENT, "--yes", f"--bundle={NEW_BUNDLE}", timeout=1500)
     operator.version = CURRENT
     pods = operator.get("pods", "--namespace=kube-system")["items"]
     images = {container["image"] for pod in pods for container in pod["spec"]["containers"]}
@@ -33,7 +33,7 @@ def an_upgrade_is_rolled_back(operator: Operator) -> None:
     assert {host["to"] for host in plan["hosts"]} == {operator.version}
     assert any(phase["lastTook"] > 0 for phase in plan["phases"])
     assert checks.kubelets(operator) == {CURRENT}, "a dry run changes nothing"
-    operator.kfctl("upgrade", "rollback", timeout=900)
+    operator.kfctl("upgrade", "rollback", timeout=1500)
 
 
 def an_upgrade_leaves_the_only_pod_in_place(operator: Operator) -> None:

@@ -12,6 +12,8 @@ import pytest
 from msgspec.structs import replace
 
 from tests.gate import runner
+from tests.gate.__main__ import route
+from tests.gate.journeys import JOURNEYS
 from tests.gate.runner import Gate, Route
 from tests.lab import Lab, notes
 from tests.lab.shell import run
@@ -180,7 +182,7 @@ def test_results_of_several_machines_pass_the_gate_together(
     other = shutil.copytree(top, tmp_path_factory.mktemp("other") / "clone")
     assert gate(top, a="pass", b="pass").run(["a"]) == gate(other, a="pass", b="pass").run(["b"]) == 0
     assert gate(top, a="pass", b="pass").state("b") == "never run"
-    shutil.copy(other / runner.RESULTS / "b.json", top / runner.RESULTS)
+    shutil.copytree(other / runner.RESULTS, top / runner.RESULTS, dirs_exist_ok=True)
     assert gate(top, a="pass", b="pass").run(["a", "b"]) == 0
     assert (travelled(top), [*record.load(top / runner.RECORD)]) == (["a"], ["a", "b"])
 
@@ -200,9 +202,23 @@ def test_a_failure_from_another_machine_outranks_a_pass_here(top: Path) -> None:
     assert gate(top, a="pass").state("a") == "failed"
 
 
-def test_the_record_drops_the_pass_of_a_journey_that_has_changed(top: Path) -> None:
-    assert gate(top, a="pass", b="pass").run(["a", "b"]) == gate(top, a="pass", b="1").run(["a"]) == 0
-    assert record.load(top / runner.RECORD).keys() == {"a"}
+def test_a_failure_is_remembered_across_another_product_and_a_changed_journey(top: Path) -> None:
+    flaky = "open('fixed')"
+    assert gate(top, a=flaky).run(["a"]) == 1
+    (top / "fixed").touch()
+    (top / "proto").touch()
+    assert gate(top, a=flaky).run(["a"]) == 0
+    (top / "proto").unlink()
+    assert gate(top, a=flaky).run(["a"]) == gate(top, a="pass", b="pass").run(["b"]) == 0
+    assert record.load(top / runner.RECORD)["a"].repeats == ("exit code 1",)
+
+
+def test_the_matrix_counts_only_the_journeys_as_they_are_now() -> None:
+    passed = {each.name: record.Result("passed", "c", route(each).code, "d") for each in JOURNEYS}
+    assert "The gate passed" in matrix.render(passed, {}, short=True)
+    last = passed.pop(JOURNEYS[-1].name)
+    for other in ({"deleted": last}, {JOURNEYS[-1].name: replace(last, code="older")}):
+        assert "not complete" in matrix.render(passed | other, {}, short=True)
 
 
 def test_the_probe_asks_running_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
