@@ -36,10 +36,11 @@ from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
 from kubefort.model.support import SupportPart
-from kubefort_agent.host import edits, pod_stop
-from kubefort_agent.reconcile.ledger import Entry
-from kubefort_agent.service.config import AgentConfig
-from kubefort_agent.service.pace import SavedPace
+from kubefort_agent.core.link.config import AgentConfig
+from kubefort_agent.core.link.pace import SavedPace
+from kubefort_agent.core.reconcile.ledger import Entry
+from kubefort_agent.features.shutdown import pod_stop
+from kubefort_agent.system import config_edits
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.core.operations.registry import operation_types, planners
 from kubefort_coordinator.core.state import records
@@ -109,7 +110,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/agent-shutdown-pods": dict[str, pod_stop.StopOrder],
     "files/agent-pace": SavedPace,
     "files/agent-routes": RouteTable,
-    "files/agent-edit": edits.Record,
+    "files/agent-edit": config_edits.Record,
     "files/agent-ledger": tuple[Entry, ...],
     "files/backup-receipt": Receipt,
     "files/restore-plan": RestorePlan,

@@ -20,22 +20,23 @@ from kubefort.model.spec import NodeSpec, Stage, minor_of
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.components import Context, bird, component, disks, host_files
-from kubefort_agent.components.bundled_runtime import planned_facts, with_bundled_runtime
-from kubefort_agent.components.coordinator import coordinator
-from kubefort_agent.components.etcd import founding, peer_url
-from kubefort_agent.components.hardening import still_used
-from kubefort_agent.components.kubelet import api_server, digest, kubelet
-from kubefort_agent.components.network import routes, virtual_ip
-from kubefort_agent.components.network_managers import network_managers
-from kubefort_agent.components.probes import Probe, probes
-from kubefort_agent.components.runtime import pod_attachments, pod_network, runtime
-from kubefort_agent.components.self_upgrade import self_upgrade_resources
-from kubefort_agent.components.selinux import labelled
-from kubefort_agent.components.smoke_tests import smoke_tests
-from kubefort_agent.components.stagger import stagger
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import (
+from kubefort_agent.core.components import Context, component, disks, host_files
+from kubefort_agent.core.components.bundled_runtime import planned_facts, with_bundled_runtime
+from kubefort_agent.core.components.coordinator import coordinator
+from kubefort_agent.core.components.etcd import founding, peer_url
+from kubefort_agent.core.components.hardening import still_used
+from kubefort_agent.core.components.kernel_settings import MODULES, sysctls
+from kubefort_agent.core.components.kubelet import api_server, digest, kubelet
+from kubefort_agent.core.components.network import routes
+from kubefort_agent.core.components.network_managers import network_managers
+from kubefort_agent.core.components.probes import probes
+from kubefort_agent.core.components.runtime import pod_attachments, pod_network, runtime
+from kubefort_agent.core.components.self_upgrade import self_upgrade_resources
+from kubefort_agent.core.components.selinux import labelled
+from kubefort_agent.core.components.smoke_tests import smoke_tests
+from kubefort_agent.core.components.stagger import stagger
+from kubefort_agent.core.reconcile.reconciler import Desired
+from kubefort_agent.core.resources import (
     Binary,
     CertificateFiles,
     Directory,
@@ -54,19 +55,19 @@ from kubefort_agent.resources import (
     Secret,
     Snapshot,
     StopBarrier,
-    Sysctl,
 )
-from kubefort_agent.resources.binary import TOOLS as COMMAND_LINE_TOOLS
-from kubefort_agent.resources.kubelet_settings import KubeletSettings
-from kubefort_agent.resources.peer_redirect import PeerRedirect
-from kubefort_agent.resources.proxy_mode import ProxyMode
-from kubefort_agent.resources.reboot import Rebooted, UpdatedPackages
-from kubefort_agent.resources.restore_check import RestoreCheck
-from kubefort_agent.runmodes import run
-
-__all__ = ["Probe", "probes", "resources"]
-
-MODULES = ("overlay", "br_netfilter")
+from kubefort_agent.core.resources.binary import TOOLS as COMMAND_LINE_TOOLS
+from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
+from kubefort_agent.core.resources.peer_redirect import PeerRedirect
+from kubefort_agent.core.resources.proxy_mode import ProxyMode
+from kubefort_agent.core.resources.restore_check import RestoreCheck
+from kubefort_agent.core.runmodes import run
+from kubefort_agent.features.bgp import bird
+from kubefort_agent.features.healing.runtime_state import with_runtime_state
+from kubefort_agent.features.reboot.resources import Rebooted, UpdatedPackages
+from kubefort_agent.features.service_addresses.follower import AddressFollower
+from kubefort_agent.features.virtual_ip.resources import virtual_ip
+from kubefort_agent.system.facts import HostFacts
 
 # Includes the CA keys, as with kubeadm, so that a host that was off for a year can reissue its own certificates.
 CONTROL_PLANE_SECRETS = (
@@ -106,8 +107,11 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     unique = {resource.key: resource for resource in staged}.values()  # Docker and images may be needed twice
     old, new = spec.cluster.kubernetes_version, context.spec.cluster.kubernetes_version
     patched = spec.serves_api and old != new and minor_of(old) == minor_of(new)
-    ordered = _within_minor(unique, context) if patched else unique
+    ordered = with_runtime_state(_within_minor(unique, context) if patched else unique, context.spec)
     return tuple(labelled(ordered) if facts.selinux else ordered)
+
+
+DESIRED = Desired(resources, probes, virtual_ip, AddressFollower)
 
 
 def _within_minor(found: Iterable[Resource], context: Context) -> Iterator[Resource]:
@@ -166,17 +170,6 @@ def _docker_images(versions: Sequence[Context]) -> Iterator[Resource]:
     for context in versions:
         names = [name for name, mode in run_modes(context.spec).items() if mode == "docker"]
         yield from (DockerImage(context.artifact("image", name)) for name in names)
-
-
-def sysctls(spec: NodeSpec) -> Iterator[Sysctl]:
-    """Yield the kernel parameters that every node needs."""
-    yield Sysctl("net.ipv4.ip_forward", "1")
-    yield Sysctl("net.bridge.bridge-nf-call-iptables", "1")
-    yield Sysctl("net.bridge.bridge-nf-call-ip6tables", "1")
-    if any(":" in subnet for subnet in spec.cluster.pod_subnets):
-        yield Sysctl("net.ipv6.conf.all.forwarding", "1")
-        # The pod bridge cannot get an IPv6 address if the host disables IPv6 on new devices.
-        yield Sysctl("net.ipv6.conf.default.disable_ipv6", "0")
 
 
 def _etcd(context: Context) -> Iterator[Resource]:

@@ -90,23 +90,23 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 async def _run(root: Path) -> int:
-    from kubefort_agent.host import memory
+    from kubefort_agent.system import memory
 
     memory.limit_arenas()
     from kubefort_agent import desired
-    from kubefort_agent.preflight import preflight
-    from kubefort_agent.service.agent import Agent
+    from kubefort_agent.agent import Agent
+    from kubefort_agent.features.preflight import preflight
 
-    await Agent(desired, preflight, root).run()
+    await Agent(desired.DESIRED, preflight, root).run()
     return 0
 
 
 async def _plan(root: Path) -> int:
     from kubefort_agent import desired
-    from kubefort_agent.host import Host, facts
-    from kubefort_agent.reconcile.converge import observe
-    from kubefort_agent.reconcile.ledger import Ledger
-    from kubefort_agent.reconcile.state import SpecFile
+    from kubefort_agent.core.reconcile.converge import observe
+    from kubefort_agent.core.reconcile.ledger import Ledger
+    from kubefort_agent.core.reconcile.spec_file import SpecFile
+    from kubefort_agent.system import Host, facts
 
     os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/local/bin"))  # for ctr; sudo may omit it
     host = Host(root)
@@ -123,7 +123,7 @@ async def _plan(root: Path) -> int:
 
 
 async def _support(root: Path, since: float, tail: int) -> int:
-    from kubefort_agent.service import support
+    from kubefort_agent.features.logs import support
 
     os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/local/bin", "/usr/sbin", "/sbin"))
     await support.write(root, since, tail)
@@ -134,8 +134,8 @@ async def _preflight(root: Path) -> int:
     from kubefort.model.document import decode, encode
     from kubefort.model.spec import NodeSpec
 
-    from kubefort_agent.host import Host
-    from kubefort_agent.preflight.registry import EARLY_CHECKS, preflight
+    from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
+    from kubefort_agent.system import Host
 
     os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), "/usr/sbin", "/sbin"))  # for matchpathcon; su omits them
     spec = decode(sys.stdin.buffer.read(), NodeSpec, "standard input")
@@ -147,15 +147,15 @@ async def _preflight(root: Path) -> int:
 async def _health(root: Path) -> int:
     from kubefort.model.document import encode
 
-    from kubefort_agent import desired
-    from kubefort_agent.host import Host
-    from kubefort_agent.reconcile.grace import GracePeriods
-    from kubefort_agent.reconcile.healthcheck import check_components
-    from kubefort_agent.reconcile.state import SpecFile
-    from kubefort_agent.reconcile.termination_log import TerminationLogs
+    from kubefort_agent.core.components.probes import probes
+    from kubefort_agent.core.reconcile.grace import GracePeriods
+    from kubefort_agent.core.reconcile.spec_file import SpecFile
+    from kubefort_agent.core.reconcile.termination_log import TerminationLogs
+    from kubefort_agent.features.health.host_checks import check_components
+    from kubefort_agent.system import Host
 
     spec = SpecFile(Host(root).path(paths.SPEC)).spec
-    conditions = await check_components(spec, desired.probes(spec), root, GracePeriods(root)) if spec else ()
+    conditions = await check_components(spec, probes(spec), root, GracePeriods(root)) if spec else ()
     if spec is not None:
         conditions = await TerminationLogs(root, first=0.0).add(spec, conditions)
     sys.stdout.write(f"{encode(conditions).decode()}\n")

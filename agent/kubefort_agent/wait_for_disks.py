@@ -46,7 +46,8 @@ def _would_forget_containers(root: Path, home: Path) -> bool:
     database = _below(root, home / paths.CONTAINERD_RECORDS)
     if database.exists() and database.stat().st_size:
         return False
-    from kubefort_agent.host import Host, containerd_store
+    from kubefort_agent.system import Host
+    from kubefort_agent.system.runtimes import containerd_store
 
     return containerd_store.Store(Host(root), "2.0").has_pod_tasks()  # the version only selects the snapshotter
 

@@ -46,7 +46,7 @@ async def workers(directory: Path, address: str, target: Path, hosts: list[str])
     """Connect, and print a line. After a line of input, download and print another. A broken download is fatal."""
     from kubefort.v1.fleet_pb2 import FetchArtifactRequest
     from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
-    from kubefort_agent.service.coordinator_client import CoordinatorClient
+    from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 
     identities = msgspec.json.decode((directory / "identities.json").read_bytes(), type=dict[str, identity.Identity])
     artifacts = msgspec.json.decode((directory / "artifacts.json").read_bytes(), type=list[Artifact])

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort_agent.host.hold import held
+from kubefort_agent.system.network.loopback_delay import held
 from kubefort_coordinator.core.agents.traffic_pause import UNDER_WAY_S
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 

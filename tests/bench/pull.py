@@ -17,8 +17,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from kubefort_agent.host import Host
-from kubefort_agent.host.containerd_config import CONFIG, CRI
+from kubefort_agent.system import Host
+from kubefort_agent.system.runtimes.containerd_config import CONFIG, CRI
 
 from tests.lab import machine, postgres
 from tests.lab.paths import cache

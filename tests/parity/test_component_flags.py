@@ -10,9 +10,9 @@ import pytest
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.removed_flags import REMOVED_FLAGS
 from kubefort.model.spec import NodeSpec
-from kubefort_agent.components import Context, component
-from kubefort_agent.components.kubelet import flags
-from kubefort_agent.host.facts import HostFacts
+from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.components.kubelet import flags
+from kubefort_agent.system.facts import HostFacts
 
 from tests.lab.artifacts import fetch_binaries
 from tests.support.parity import sample

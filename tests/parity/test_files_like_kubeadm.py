@@ -17,8 +17,8 @@ from kubefort.model.spec import NodeSpec
 from kubefort.pki.ca import CA_LIFETIME, CERTIFICATE_LIFETIME
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 from kubefort_agent import desired
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import File, Kubeconfig, StaticPod
+from kubefort_agent.core.resources import File, Kubeconfig, StaticPod
+from kubefort_agent.system.facts import HostFacts
 
 from tests.support.parity.compare import differences, pod, pruned
 from tests.support.parity.known_differences import expected

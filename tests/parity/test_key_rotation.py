@@ -22,10 +22,10 @@ from kubefort.model.operation import RotateArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Facts
 from kubefort_agent import desired
-from kubefort_agent.components import Context, component
-from kubefort_agent.host import CoordinatorSource, Host
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import CertificateFiles, Kubeconfig, Resource, Secret
+from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.resources import CertificateFiles, Kubeconfig, Resource, Secret
+from kubefort_agent.system import CoordinatorSource, Host
+from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Phase

@@ -19,10 +19,10 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort.system.paths import MANIFESTS
-from kubefort_agent.components import Context, component
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources.kubeadm_pod import essence
-from kubefort_agent.runmodes.static_pod import manifest
+from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.resources.kubeadm_pod import essence
+from kubefort_agent.core.runmodes.static_pod import manifest
+from kubefort_agent.system.facts import HostFacts
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
 from tests.support.kfctl.kubeadm import found

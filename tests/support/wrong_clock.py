@@ -11,17 +11,16 @@ import os
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files
-from kubefort_agent.reconcile import loop
-from kubefort_agent.resources import CertificateFiles, Kubeconfig, Resource
-from kubefort_agent.service.agent import Agent
+from kubefort_agent.agent import Agent
+from kubefort_agent.core.reconcile import reconciler
+from kubefort_agent.core.resources import CertificateFiles, Kubeconfig, Resource
 
 from tests.lab import debian
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, KUBELET
+from tests.support.agent.reconciler import only
 from tests.support.coordinator.agent import no_checks
 
 MINUTE, HOUR, DAY, YEAR = 60, 3600, 86400, 365 * 86400
@@ -68,9 +67,8 @@ def _resources(spec: NodeSpec, facts: object) -> tuple[Resource, ...]:
 
 
 async def _agent(root: Path) -> None:
-    loop.TICK, Resource.check_interval_s = 0.1, 0.0
-    desired = cast(loop.Desired, SimpleNamespace(resources=_resources, probes=lambda spec: ()))
-    await Agent(desired, no_checks, root).run()
+    reconciler.TICK, Resource.check_interval_s = 0.1, 0.0
+    await Agent(only(_resources), no_checks, root).run()
 
 
 if __name__ == "__main__":

@@ -65,7 +65,7 @@ CORES = (
         "coordinator/kubefort_coordinator/core/engine/runner.py",
         "coordinator/core/engine/test_runner*.py",
     ),
-    Core("resources' diffs", "agent/kubefort_agent/resources/*.py", "agent/resources/test_*.py", "diff"),
+    Core("resources' diffs", "agent/kubefort_agent/core/resources/*.py", "agent/core/resources/test_*.py", "diff"),
 )
 
 PAIRS: tuple[tuple[type[ast.AST], type[ast.AST]], ...] = (

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from kubefort.system import files
 from kubefort.system.retry import within
-from kubefort_agent.service.agent import Agent
+from kubefort_agent.agent import Agent
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.engine.phase import Outcome, Phase, Wait
 from kubefort_coordinator.core.engine.runner import Runner
@@ -50,7 +50,7 @@ def agent_checks() -> Checks:
 @pytest.fixture(autouse=True)
 def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep real agents from reporting the addresses of this machine, which are not those of their hosts."""
-    monkeypatch.setattr("kubefort_agent.host.facts.addresses", lambda: ())
+    monkeypatch.setattr("kubefort_agent.system.facts.addresses", lambda: ())
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files
-from kubefort_agent.reconcile.vipwatch import leave_before_shutdown
+from kubefort_agent.features.virtual_ip.vip_status import leave_before_shutdown
 from kubefort_agent.vip.anycast import clean
 from kubefort_agent.vip.rerouted import TABLE
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from kubefort.model.bgp import ANNOUNCE_TABLE, Bgp, Preference
 from kubefort.model.vip_services import SOCKET_PATH
-from kubefort_agent.host import Host
-from kubefort_agent.resources.undo import WithdrawServiceAddresses
+from kubefort_agent.core.resources.undo import WithdrawServiceAddresses
+from kubefort_agent.system import Host
 from kubefort_agent.vip.client import leave_services
 from kubefort_agent.vip.rerouted import GRACE_S
 

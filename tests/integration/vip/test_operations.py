@@ -16,9 +16,9 @@ from kubefort.model.operation import OperationState, VipMoveArguments, VipRotate
 from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.system.retry import within
-from kubefort_agent.components.vip import vip_file
-from kubefort_agent.reconcile.report import Report
-from kubefort_agent.reconcile.vipwatch import VipWatch
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.features.virtual_ip.resources import vip_file
+from kubefort_agent.features.virtual_ip.vip_status import VipWatch
 from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner

@@ -19,8 +19,8 @@ import asyncio, json, sys
 from kubefort.model.cluster import VirtualIP
 from kubefort.model.document import decode
 from kubefort.model.spec import NodeSpec
-from kubefort_agent.host import Host
-from kubefort_agent.preflight.virtualip import next_virtual_ip, virtual_ip
+from kubefort_agent.system import Host
+from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, virtual_ip
 
 spec, changes = decode(sys.argv[1], NodeSpec, "spec"), [decode(each, VirtualIP, "vip") for each in sys.argv[2:]]
 found = asyncio.run(next_virtual_ip(Host(), spec, *changes) if changes else virtual_ip(Host(), spec))

@@ -8,7 +8,7 @@ import socket
 import time
 
 import pytest
-from kubefort_agent.host.conntrack import destinations_in_use
+from kubefort_agent.system.network.conntrack import destinations_in_use
 
 from tests.support.netns.hosts import Lab, sh, wait_for
 from tests.support.netns.services import PORT, Cluster, Node, entries, pool

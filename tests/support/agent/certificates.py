@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kubefort.kubeadm.certificates import Certificate
-from kubefort_agent.host import CoordinatorSource
+from kubefort_agent.system import CoordinatorSource
 
 NOW = datetime.datetime.now(datetime.timezone.utc)
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-from kubefort_agent.host import Host
-from kubefort_agent.host.containerd_config import locations
+from kubefort_agent.system import Host
+from kubefort_agent.system.runtimes.containerd_config import locations
 
 from tests.lab import debian
 

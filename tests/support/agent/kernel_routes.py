@@ -1,11 +1,11 @@
-"""A fake of the kernel's routing table. tests/integration/agent/test_pod_routes.py uses the real one."""
+"""A fake of the kernel's routing table. tests/integration/agent/core/test_pod_routes.py uses the real one."""
 
 from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Mapping
 
-from kubefort_agent.host.routes import KernelRoute, Match, Routes
+from kubefort_agent.system.network.routes import KernelRoute, Match, Routes
 
 
 class FakeRoutes(Routes):

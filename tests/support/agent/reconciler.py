@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
@@ -11,14 +11,14 @@ from kubefort.errors import KubefortError
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Check
-from kubefort_agent.components.probes import Probe
-from kubefort_agent.host import Host
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.reconcile.ledger import Ledger
-from kubefort_agent.reconcile.loop import Reconciler
-from kubefort_agent.reconcile.report import Report
-from kubefort_agent.reconcile.state import SpecFile
-from kubefort_agent.resources import File, Resource
+from kubefort_agent.core.reconcile.ledger import Ledger
+from kubefort_agent.core.reconcile.reconciler import Desired, Reconciler
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.spec_file import SpecFile
+from kubefort_agent.core.resources import File, Resource
+from kubefort_agent.desired import DESIRED
+from kubefort_agent.system import Host
+from kubefort_agent.system.facts import HostFacts
 
 SPEC = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "prepared")
 
@@ -35,6 +35,11 @@ class Broken(Resource):
         raise KubefortError("it cannot be repaired")
 
 
+def only(resources: Callable[[NodeSpec, HostFacts], tuple[Resource, ...]]) -> Desired:
+    """Return a desired state with these resources and no probes."""
+    return replace(DESIRED, resources=resources, probes=lambda _: ())
+
+
 class Wanted:
     """A desired state that tests change."""
 
@@ -43,9 +48,6 @@ class Wanted:
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         return self.list
-
-    def probes(self, spec: NodeSpec) -> Sequence[Probe]:
-        return ()
 
 
 class Life:
@@ -61,7 +63,8 @@ class Life:
         self.specs = SpecFile(self.host.path("/var/lib/kubefort/spec.json"))
         self.ledger = Ledger(self.host.path("/var/lib/kubefort/owned.json"))
         self.report = Report("n1", self.host.root)
-        self.reconciler = Reconciler(self.host, self.specs, self.ledger, self.wanted, self.preflight, self.report)
+        wanted = only(lambda spec, facts: self.wanted.resources(spec, facts))
+        self.reconciler = Reconciler(self.host, self.specs, self.ledger, wanted, self.preflight, self.report)
 
     async def preflight(self, host: Host, spec: NodeSpec) -> tuple[Check, ...]:
         self.checked += 1

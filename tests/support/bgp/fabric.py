@@ -24,10 +24,10 @@ from typing import Any
 from kubefort.model.bgp import ANNOUNCE_TABLE, Bgp, BgpPeer, Preference
 from kubefort.model.spec import Node
 from kubefort.system import files
-from kubefort_agent.components.bird import configuration
-from kubefort_agent.host import Host as AgentHost
-from kubefort_agent.resources.bird import BINARY, CONFIG, BirdConfig
-from kubefort_agent.resources.host_files import Insert
+from kubefort_agent.core.resources.host_files import Insert
+from kubefort_agent.features.bgp.bird import configuration
+from kubefort_agent.features.bgp.bird_config import BINARY, CONFIG, BirdConfig
+from kubefort_agent.system import Host as AgentHost
 
 from tests.lab import debian
 from tests.lab.paths import build_once, cache

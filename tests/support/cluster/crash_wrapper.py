@@ -83,7 +83,7 @@ def around_journal_entries(crashes: CrashPoints) -> None:
 
 
 def around_resources(crashes: CrashPoints) -> None:
-    from kubefort_agent.reconcile import converge
+    from kubefort_agent.core.reconcile import converge
 
     apply, lock = converge._apply, asyncio.Lock()
 

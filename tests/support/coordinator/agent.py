@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
-from typing import cast
 
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort_agent.host import Host
-from kubefort_agent.reconcile.loop import Desired
+from kubefort_agent.system import Host
+
+from tests.support.agent.reconciler import only
 
 Checks = Callable[[Host, NodeSpec], Awaitable[tuple[Check, ...]]]
 
-NOTHING = cast(Desired, SimpleNamespace(resources=lambda spec, facts: (), probes=lambda spec: ()))
+NOTHING = only(lambda spec, facts: ())
 
 
 async def no_checks(host: Host, spec: NodeSpec) -> tuple[Check, ...]:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NoReturn
@@ -26,16 +27,17 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Condition, Facts, RuntimeStatus
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
-from kubefort_agent.components.probes import Probe, probes
-from kubefort_agent.host import Host
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.reconcile.ledger import Ledger
-from kubefort_agent.reconcile.loop import Reconciler
-from kubefort_agent.reconcile.report import Report
-from kubefort_agent.reconcile.state import SpecFile
-from kubefort_agent.resources import Resource
-from kubefort_agent.service.link import Link
-from kubefort_agent.service.pace import Pace
+from kubefort_agent.core.components.probes import Probe
+from kubefort_agent.core.link.pace import Pace
+from kubefort_agent.core.link.stream import Link
+from kubefort_agent.core.reconcile.ledger import Ledger
+from kubefort_agent.core.reconcile.reconciler import Reconciler
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.reconcile.spec_file import SpecFile
+from kubefort_agent.core.resources import Resource
+from kubefort_agent.desired import DESIRED
+from kubefort_agent.system import Host
+from kubefort_agent.system.facts import HostFacts
 
 RESTART_S = 0.05
 _TABLES: dict[str, RouteTable] = {}
@@ -87,7 +89,7 @@ class SharedRoutes:
 
 
 class SimulatedHost:
-    """A simulated host and its agent. It also implements `Desired` for that agent."""
+    """A simulated host and its agent."""
 
     def __init__(self, fleet: SimulatedFleet, name: str, identity: Identity, version: str) -> None:
         self.fleet, self.name, self.version, self.settings = fleet, name, version, "{}"
@@ -102,7 +104,8 @@ class SimulatedHost:
         async def health() -> HostHealth:
             return HostHealth(report.status().conditions)
 
-        self.reconciler = Reconciler(host, specs, Ledger(host.path(paths.LEDGER)), self, _nothing_to_check, report)
+        wanted = dataclasses.replace(DESIRED, resources=self.resources)
+        self.reconciler = Reconciler(host, specs, Ledger(host.path(paths.LEDGER)), wanted, _nothing_to_check, report)
         self.link = Link(
             lambda: (fleet.coordinator_of(name),),
             host.path(paths.IDENTITY),
@@ -119,9 +122,6 @@ class SimulatedHost:
 
     def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
         return (Kubelet(spec.running.cluster.kubernetes_version, str(spec.running.cluster.kubelet), self),)
-
-    def probes(self, spec: NodeSpec) -> Sequence[Probe]:
-        return probes(spec)
 
 
 def _certificates() -> tuple[CertificateState, ...]:
@@ -206,11 +206,11 @@ class SimulatedFleet:
             return HostFacts()
 
         with (
-            mock.patch("kubefort_agent.host.facts.gather", gather),
-            mock.patch("kubefort_agent.host.facts.report", _facts),
-            mock.patch("kubefort_agent.reconcile.probes.Prober.check", _all_healthy),
-            mock.patch("kubefort_agent.reconcile.drift_watch.DriftWatcher.listen", _do_nothing),
-            mock.patch("kubefort_agent.host.memory.release_free_memory", _do_nothing),
+            mock.patch("kubefort_agent.system.facts.gather", gather),
+            mock.patch("kubefort_agent.system.facts.report", _facts),
+            mock.patch("kubefort_agent.core.reconcile.probes.Prober.check", _all_healthy),
+            mock.patch("kubefort_agent.core.reconcile.drift_watch.DriftWatcher.listen", _do_nothing),
+            mock.patch("kubefort_agent.system.memory.release_free_memory", _do_nothing),
             mock.patch("os.fsync", _do_nothing),
         ):
             await asyncio.gather(*(work for host in self.hosts for work in (host.reconciler.run(), host.link.run())))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from unittest import mock
 
@@ -16,23 +15,19 @@ from kubefort.model.spec import NodeSpec
 from kubefort.pki.identity import Identity
 from kubefort.system import files, log, paths
 from kubefort_agent import desired
-from kubefort_agent.components.probes import Probe
-from kubefort_agent.host import Host
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.preflight import preflight
-from kubefort_agent.resources import Resource
-from kubefort_agent.resources.host_files import OperatorFile
-from kubefort_agent.service.agent import Agent
+from kubefort_agent.agent import Agent
+from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.host_files import OperatorFile
+from kubefort_agent.features.preflight import preflight
+from kubefort_agent.system import Host
+from kubefort_agent.system.facts import HostFacts
+
+from tests.support.agent.reconciler import only
 
 
-class OnlyFiles:
-    """Derives all resources, so that this costs what it does on a real host, and keeps the operator's files."""
-
-    def resources(self, spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
-        return tuple(each for each in desired.resources(spec, facts) if isinstance(each, OperatorFile))
-
-    def probes(self, spec: NodeSpec) -> Sequence[Probe]:
-        return ()
+def operator_files(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
+    """Derive all resources, so that this costs what it does on a real host, and keep the operator's files."""
+    return tuple(each for each in desired.resources(spec, facts) if isinstance(each, OperatorFile))
 
 
 async def run(directory: Path, name: str, coordinator: str) -> None:
@@ -40,8 +35,8 @@ async def run(directory: Path, name: str, coordinator: str) -> None:
     identities = msgspec.json.decode((directory / "identities.json").read_bytes(), type=dict[str, Identity])
     identities[name].save(host.path(paths.IDENTITY))
     files.write(host.path(paths.AGENT_CONFIG), f"coordinator: ['{coordinator}:{paths.FLEET_PORT}']\n")
-    with mock.patch("kubefort_agent.host.facts.addresses", return_value=()):  # The enrolled address is made up.
-        await Agent(OnlyFiles(), preflight, host.root).run()
+    with mock.patch("kubefort_agent.system.facts.addresses", return_value=()):  # The enrolled address is made up.
+        await Agent(only(operator_files), preflight, host.root).run()
 
 
 if __name__ == "__main__":

@@ -81,8 +81,8 @@ async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:
     from kubefort.pki.identity import Identity
     from kubefort.system.paths import FLEET_PORT, PACE
     from kubefort.v1 import fleet_pb2
-    from kubefort_agent.host import Host
-    from kubefort_agent.service.pace import Pace
+    from kubefort_agent.core.link.pace import Pace
+    from kubefort_agent.system import Host
     from kubefort_coordinator.core.agents.pacing import pace_for
 
     from tests.support.fleet.agents import SimulatedFleet

@@ -16,9 +16,10 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.routes import RouteTable, digest_of
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.tunnel import DEVICE, TunnelUse
-from kubefort_agent.components.network import pod_routes
-from kubefort_agent.host import Host, firewall
-from kubefort_agent.resources import PodRoutes
+from kubefort_agent.core.components.network import pod_routes
+from kubefort_agent.core.resources import PodRoutes
+from kubefort_agent.system import Host
+from kubefort_agent.system.network import firewall
 
 from tests.support.netns.hosts import sh
 from tests.support.netns.switch import inside

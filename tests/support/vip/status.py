@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from kubefort.model.spec import NodeSpec
 from kubefort.model.vip import HealthStatus, VipStatus
-from kubefort_agent.components.vip import vip_file
+from kubefort_agent.features.virtual_ip.resources import vip_file
 
 BACKUP = VipStatus(
     state="backup",

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from kubefort_agent.host import Host
+from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import CTR, SYSTEMCTL, FakeBinaries
 

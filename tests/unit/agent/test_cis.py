@@ -20,11 +20,8 @@ from kubefort.kubeadm.proxy import proxy_configuration
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import Artifact
 from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, parse, rules
-from kubefort_agent.components.kubelet import FLAGS_FILE, KUBELET_CONFIG
-from kubefort_agent.desired import resources
-from kubefort_agent.host import Host
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import (
+from kubefort_agent.core.components.kubelet import FLAGS_FILE, KUBELET_CONFIG
+from kubefort_agent.core.resources import (
     CertificateFiles,
     Container,
     Directory,
@@ -35,7 +32,10 @@ from kubefort_agent.resources import (
     StaticPod,
     Unit,
 )
-from kubefort_agent.runmodes import RUN_MODES
+from kubefort_agent.core.runmodes import RUN_MODES
+from kubefort_agent.desired import resources
+from kubefort_agent.system import Host
+from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.clients.kubernetes.objects.configuration import cluster_configuration
 from kubefort_coordinator.features.reconfigure.settings import restarted_by
 

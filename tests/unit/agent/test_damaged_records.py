@@ -10,12 +10,12 @@ from kubefort.errors import Unavailable
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.system import files, paths
-from kubefort_agent.host import Host
-from kubefort_agent.host.host import CoordinatorSource
-from kubefort_agent.reconcile.ledger import Entry, Ledger
-from kubefort_agent.reconcile.state import SpecFile, repair_records
-from kubefort_agent.resources import Secret
-from kubefort_agent.service import coordinator_address
+from kubefort_agent.core.link import coordinator_address
+from kubefort_agent.core.reconcile.ledger import Entry, Ledger
+from kubefort_agent.core.reconcile.spec_file import SpecFile, repair_records
+from kubefort_agent.core.resources import Secret
+from kubefort_agent.system import Host
+from kubefort_agent.system.host import CoordinatorSource
 
 from tests.support.damage import DAMAGES
 

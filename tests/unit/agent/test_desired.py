@@ -5,10 +5,9 @@ from collections.abc import Iterable
 import msgspec
 import pytest
 from kubefort.model.spec import Node, NodeSpec, Stage
-from kubefort_agent.components.kubelet import flags
-from kubefort_agent.desired import probes, resources
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import (
+from kubefort_agent.core.components.kubelet import flags
+from kubefort_agent.core.components.probes import probes
+from kubefort_agent.core.resources import (
     CertificateFiles,
     Kubeconfig,
     Masquerade,
@@ -18,6 +17,8 @@ from kubefort_agent.resources import (
     StaticPod,
     Unit,
 )
+from kubefort_agent.desired import resources
+from kubefort_agent.system.facts import HostFacts
 
 from tests.support.agent.specs import CP1, CP2, EXISTING, KEYS, VIP, W1, make_cluster, make_context, make_spec
 

@@ -10,10 +10,10 @@ import yaml
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import ComponentSettings, RunMode
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade, UpgradeStep
+from kubefort_agent.core.resources import Binary, DockerImage, File, Image, Link, Resource, StaticPod, StopBarrier, Unit
+from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.desired import resources
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import Binary, DockerImage, File, Image, Link, Resource, StaticPod, StopBarrier, Unit
-from kubefort_agent.runmodes import RUN_MODES
+from kubefort_agent.system.facts import HostFacts
 
 from tests.support.agent.specs import W1, make_cluster, make_spec
 

@@ -13,9 +13,9 @@ from kubefort.model.document import decode, encode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
 from kubefort.system import files
-from kubefort_agent.components.probes import Probe
-from kubefort_agent.host import Host
+from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.main import main
+from kubefort_agent.system import Host
 
 SPEC = NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "enrolled")
 
@@ -47,7 +47,9 @@ def test_health_works_without_a_coordinator(host: Host, capsys: pytest.CaptureFi
         taken.bind(("127.0.0.1", 0))  # bound, but not listening
         probe = Probe("kubelet", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("kubefort_agent.desired.probes", lambda spec: (probe,) if spec.stage == "node" else ())
+            patch.setattr(
+                "kubefort_agent.core.components.probes.probes", lambda spec: (probe,) if spec.stage == "node" else ()
+            )
             assert main(["--root", str(host.root), "health"]) == 1
     condition, runtime = decode(capsys.readouterr().out, tuple[Condition, ...], "the output")
     assert (condition.name, condition.ok) == ("kubelet", False)
@@ -75,9 +77,9 @@ def test_permission_error_suggests_sudo(
 
 def test_service_does_not_import_heavy_modules() -> None:
     script = (
-        "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.preflight.registry, "
-        "kubefort_agent.service.agent, kubefort.pki.identity\n"
-        "kubefort_agent.preflight.registry.checkers()\n"
+        "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.features.preflight.registry, "
+        "kubefort_agent.agent, kubefort.pki.identity\n"
+        "kubefort_agent.features.preflight.registry.checkers()\n"
         "print(sorted({'cryptography', 'docker', 'httpx', 'rich.console'} & set(sys.modules)))"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)

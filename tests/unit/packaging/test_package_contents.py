@@ -13,7 +13,7 @@ import pytest
 import yaml
 from kubefort import disks
 from kubefort.system import paths
-from kubefort_agent.service.config import AgentConfig, load
+from kubefort_agent.core.link.config import AgentConfig, load
 from packaging.requirements import Requirement
 
 import build

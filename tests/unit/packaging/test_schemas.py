@@ -23,10 +23,10 @@ NOT_DOCUMENTS = {
     # never leave the memory of kubefort-vip
     *(f"kubefort_agent.vip.{name}" for name in ("auth", "codec", "group", "health", "machine", "netlink", "report")),
     *(f"kubefort_agent.vip.{name}" for name in ("sockets", "connections", "flow_messages", "services.election")),
-    "kubefort_agent.reconcile.service_forwarding",  # defined by kube-proxy
+    "kubefort_agent.features.service_addresses.forwarding",  # defined by kube-proxy
     "kubefort.config.charts",  # defined by Helm
     # the output of journalctl and etcdutl
-    "kubefort_agent.host.journal",
+    "kubefort_agent.system.journal",
     "kubefort.system.etcdutl",
 }
 

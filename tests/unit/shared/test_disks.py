@@ -9,7 +9,7 @@ import pytest
 from kubefort.disks import MARKER, Directory, Disks, etcd_would_found
 from kubefort.system import files
 from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, KUBELET, MANIFESTS
-from kubefort_agent.resources.starts import RECORDS
+from kubefort_agent.core.resources.starts import RECORDS
 
 from tests.support.agent.disks import FakeDisks
 

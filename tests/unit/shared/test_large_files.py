@@ -16,8 +16,8 @@ import pytest
 from kubefort.model.spec import Artifact
 from kubefort.system import files, untrusted_files
 from kubefort.v1.fleet_pb2 import FetchArtifactResponse
-from kubefort_agent.resources import binary
-from kubefort_agent.service import coordinator_client
+from kubefort_agent.core.link import coordinator_client
+from kubefort_agent.core.resources import binary
 from kubefort_coordinator.core.artifacts.uploads import Uploads
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup_file, snapshot_files

@@ -1,6 +1,6 @@
 """Briefly pause all requests from the API servers to etcd. The agents hold the traffic back.
 
-Nothing is stored, because a pause ends by itself after one second (kubefort_agent.host.hold).
+Nothing is stored, because a pause ends by itself after one second (kubefort_agent.system.network.loopback_delay).
 """
 
 from __future__ import annotations

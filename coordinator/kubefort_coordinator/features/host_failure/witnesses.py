@@ -1,4 +1,4 @@
-"""Ask other hosts whether a host is alive. kubefort_agent.host.signs_of_life has the probe that they run."""
+"""Ask other hosts whether a host is alive. kubefort_agent.features.power.signs_of_life has the probe that they run."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.bundle import Manifest
-from kubefort_agent.host.containerd import full_reference
-from kubefort_agent.reconcile.state import _refuse_paths
+from kubefort_agent.core.reconcile.spec_file import _refuse_paths
+from kubefort_agent.system.runtimes.containerd import full_reference
 
 from tests.lab import debian
 from tests.support.agent.specs import make_spec

@@ -12,7 +12,7 @@ from kfctl.actions import bundles
 from kfctl.local import this_host
 from kubefort.errors import Unavailable
 from kubefort.system import files, paths
-from kubefort_agent.preflight.runtime_parts import STACKING
+from kubefort_agent.features.preflight.runtime_parts import STACKING
 
 from tests.support.kfctl.cli import Kfctl, fake_binary
 

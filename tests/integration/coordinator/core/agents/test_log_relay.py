@@ -18,8 +18,8 @@ from kubefort.model.spec import NodeSpec
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_agent import runmodes
-from kubefort_agent.host.loglines import Lines
+from kubefort_agent.core import runmodes
+from kubefort_agent.system.log_lines import Lines
 from kubefort_coordinator.core.checks.host_health import not_converged
 
 from tests.support.coordinator.records import CLUSTER

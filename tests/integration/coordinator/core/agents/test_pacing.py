@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from kubefort.pki.identity import Identity
 from kubefort.v1 import fleet_pb2 as wire
-from kubefort_agent.service import link
+from kubefort_agent.core.link import stream as link
 from kubefort_coordinator.core.agents import pacing, sessions
 from kubefort_coordinator.core.api import fleet as service
 from kubefort_coordinator.core.api.transport.limits import Limits

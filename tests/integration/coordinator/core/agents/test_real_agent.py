@@ -10,8 +10,8 @@ from kubefort.model import document
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort.system.retry import within
-from kubefort_agent.service.agent import Agent
-from kubefort_agent.service.identity import RENEW_BELOW, lifetime_remaining
+from kubefort_agent.agent import Agent
+from kubefort_agent.core.link.identity import RENEW_BELOW, lifetime_remaining
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.operations.reset import DeleteHost
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 from kubefort.system.retry import within
-from kubefort_agent.host import hold
+from kubefort_agent.system.network import loopback_delay
 from kubefort_coordinator.core.agents import traffic_pause
 
 from tests.support.coordinator.world import LONG, World
@@ -26,7 +26,7 @@ async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
         yield
         done.put_nowait("let go")
 
-    monkeypatch.setattr(hold, "held", held)
+    monkeypatch.setattr(loopback_delay, "held", held)
     monkeypatch.setattr(traffic_pause, "RESPONSE_TIMEOUT_S", LONG)
     async with world.coordinator.questions.holds.pause(["cp-1"]):
         done.put_nowait("hand over")

@@ -21,7 +21,7 @@ from kubefort.model.status import NodeStatus
 from kubefort.pki import identity
 from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import FetchArtifactRequest
-from kubefort_agent.service.coordinator_client import CoordinatorClient
+from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_coordinator.core.api import fleet
 from kubefort_coordinator.core.artifacts import downloads
 from kubefort_coordinator.core.phases.hosts import PrepareHosts
@@ -89,7 +89,7 @@ async def test_waiting_is_shown_and_trips_no_timeout(running: Running, monkeypat
     queue = world.coordinator.downloads = downloads.DownloadQueue(slots=1)
     monkeypatch.setattr(downloads, "TURN_S", LONG)
     monkeypatch.setattr(fleet, "KEEPALIVE_S", 0.05)
-    monkeypatch.setattr("kubefort_agent.service.coordinator_client.CHUNK_TIMEOUT", 1.5)
+    monkeypatch.setattr("kubefort_agent.core.link.coordinator_client.CHUNK_TIMEOUT", 1.5)
     monkeypatch.setattr(PrepareHosts, "deadline", 1.0)
     host = world.host("w-1", fault=unprepared)
     id = (await host.enrol(await world.token("worker"))).operation_id

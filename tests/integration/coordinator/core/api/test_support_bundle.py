@@ -24,7 +24,7 @@ from kubefort.model.power import Bmc
 from kubefort.model.status import Condition, Event, KubeletFiles, Pending
 from kubefort.pki.identity import Identity
 from kubefort.system import files
-from kubefort_agent.service import support as collector
+from kubefort_agent.features.logs import support as collector
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.state.records import OperationRecord
 

@@ -15,9 +15,9 @@ from kubefort.model.cluster import VirtualIP
 from kubefort.model.operation import OperationState, RelocateArguments, SetAddressArguments
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort_agent import desired
-from kubefort_agent.components.component import Context
-from kubefort_agent.host.facts import HostFacts
-from kubefort_agent.resources import EtcdOrigin
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.resources import EtcdOrigin
+from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.api import claims
 from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.state.records import Settings

@@ -24,7 +24,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 from kubefort.system.process import run
 from kubefort.system.retry import backoff, within
-from kubefort_agent.service.agent import Agent
+from kubefort_agent.agent import Agent
 from kubefort_coordinator.core.api.fleet_ca import MAX_OPERATOR_KEYS
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase
@@ -104,7 +104,7 @@ class Fleet:
 @pytest.fixture
 async def fleet(world: World, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
     """Yield a fleet with the connected host w-1."""
-    monkeypatch.setattr("kubefort_agent.service.link.backoff", lambda *_: backoff(0.05, 0.2))
+    monkeypatch.setattr("kubefort_agent.core.link.stream.backoff", lambda *_: backoff(0.05, 0.2))
     world.coordinator.records.put_cluster(CLUSTER)
     result = Fleet(world, world.directory / "kfctl.json")
     credentials.save(result.config, credentials.admitted(world.fleet_address, world.operator))

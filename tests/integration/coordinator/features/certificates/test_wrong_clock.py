@@ -23,8 +23,8 @@ from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 from kubefort.system.retry import within
-from kubefort_agent.host import Host
-from kubefort_agent.resources.kubeconfig import parsed
+from kubefort_agent.core.resources.kubeconfig import parsed
+from kubefort_agent.system import Host
 
 from tests.support.agent.certificates import CA
 from tests.support.coordinator.records import CLUSTER

@@ -17,8 +17,8 @@ from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.pki import identity
 from kubefort.system.paths import ETCD_DATA
-from kubefort_agent.host import Host
-from kubefort_agent.resources import EtcdOrigin
+from kubefort_agent.core.resources import EtcdOrigin
+from kubefort_agent.system import Host
 from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler

@@ -9,7 +9,7 @@ from kubefort.model.bgp import peers_of
 from kubefort.model.operation import ApplyArguments
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import BgpSession, BgpStatus, NodeStatus
-from kubefort_agent.components.network import pod_routes
+from kubefort_agent.core.components.network import pod_routes
 from kubefort_coordinator.features.apply import planner
 from msgspec.structs import replace
 

@@ -14,7 +14,7 @@ from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import NodeSpec, Upgrade
 from kubefort.model.status import Check
 from kubefort.v1 import control_pb2
-from kubefort_agent.preflight import virtualip
+from kubefort_agent.features.virtual_ip import checks as virtualip
 from kubefort_coordinator.core.checks import preflight, unchecked
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Outcome, Wait

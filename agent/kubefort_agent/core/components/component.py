@@ -1,0 +1,149 @@
+"""The description of a component: everything that a run mode needs to run it, independent of the run mode."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.flags import combine
+from kubefort.model.cluster import ComponentSettings, PathType, arguments
+from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.model.versions import Rules, parse, rules
+
+from kubefort_agent.core.resources import Resource
+from kubefort_agent.system.facts import HostFacts
+
+UNPRIVILEGED_ID = 65534
+"""User and group ID of unprivileged containers."""
+
+SCORE = -997
+"""The oom_score_adj that kubelet gives to system-node-critical pods."""
+
+
+@dataclass(frozen=True)
+class Mount:
+    """A host directory or file that the component can access. Names are unique within a component."""
+
+    name: str
+    host_path: str
+    mount_path: str
+    read_only: bool = True
+    kind: PathType = "DirectoryOrCreate"
+
+
+@dataclass(frozen=True)
+class HttpCheck:
+    """An HTTP GET that a healthy component answers with 200. An empty `host` is the node's address."""
+
+    path: str
+    host: str = "127.0.0.1"
+    scheme: Literal["HTTP", "HTTPS"] = "HTTPS"
+
+
+@dataclass(frozen=True)
+class Component:
+    """A component of one host.
+
+    Attributes:
+        args: Flags without dashes, sorted by name as kubeadm does.
+        port: The port of the health checks.
+        startup: The startup check; None means the same as `liveness`.
+        read_at_start: Files that the component reads only at startup, so a change requires a restart.
+        other_ports: The ports that it listens on in addition to `port`.
+        data: The argument that names its data directory, if two processes that share it would corrupt the data.
+        subcommand: Arguments that do not have the form `--flag=value`.
+        binary: Path of the distribution package's binary, which a unit runs; "" means the bundle's binary.
+        stop_signal: The signal for a graceful shutdown; "" means the default.
+        privileged: Whether it runs as root.
+        settings: Resources that must be applied before it runs, such as configuration files that it can reload.
+        filters_packets: Whether it configures the host's packet filter.
+        replaces_unit: Alternative components; a host runs only this component or one of them.
+        restarted: When a restart was last requested; "" if never.
+    """
+
+    name: str
+    title: str
+    image: str
+    args: tuple[tuple[str, str], ...]
+    port: int
+    liveness: HttpCheck
+    startup: HttpCheck | None = None
+    readiness: HttpCheck | None = None
+    mounts: tuple[Mount, ...] = ()
+    environment: tuple[tuple[str, str], ...] = ()
+    requests: tuple[tuple[str, str], ...] = ()
+    annotations: tuple[tuple[str, str], ...] = ()
+    read_at_start: tuple[Path, ...] = ()
+    patch: Mapping[str, object] = field(default_factory=dict)
+    other_ports: tuple[int, ...] = ()
+    data: str = ""
+    subcommand: tuple[str, ...] = ()
+    binary: str = ""
+    stop_signal: str = ""
+    privileged: bool = True
+    settings: tuple[Resource, ...] = ()
+    filters_packets: bool = False
+    replaces_unit: tuple[str, ...] = ()
+    restarted: str = ""
+
+    @property
+    def ports(self) -> tuple[int, ...]:
+        return (self.port, *self.other_ports)
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The binary's name and its arguments."""
+        return (self.name, *self.subcommand, *(f"--{flag}={value}" for flag, value in self.args))
+
+
+@dataclass(frozen=True)
+class Context:
+    """The inputs from which components are built."""
+
+    spec: NodeSpec
+    facts: HostFacts
+
+    def restarted(self, service: str) -> tuple[str, ...]:
+        """Return the time of a service's last restart request for Unit.restart_on; empty if there was none."""
+        return tuple(time for name, time in self.spec.restarts.items() if name == service)
+
+    @property
+    def rules(self) -> Rules:
+        return rules(parse(self.spec.cluster.kubernetes_version))
+
+    def image(self, name: str) -> str:
+        """Return the reference of an image in the host's bundle. Raises InvalidInput if the image is missing."""
+        return self.artifact("image", name).ref
+
+    def artifact(self, kind: Literal["binary", "image"], name: str) -> Artifact:
+        """Return an artifact of the host's bundle. Raises InvalidInput if the artifact is missing."""
+        for artifact in self.spec.artifacts:
+            if artifact.kind == kind and artifact.name == name:
+                return artifact
+        raise InvalidInput(
+            f"the bundle of {self.spec.cluster.kubernetes_version} has no {kind} {name}",
+            "recreate the bundle with `kfctl bundle create`",
+        )
+
+
+def customise(component: Component, settings: ComponentSettings) -> Component:
+    """Return the component with the operator's flags, volumes, environment variables and patch.
+
+    As in kubeadm, a volume replaces the default volume with its name. It also replaces the one at its mount path.
+    """
+    volumes = [
+        Mount(volume.name, volume.host_path, volume.mount_path, volume.read_only, volume.path_type)
+        for volume in settings.extra_volumes
+    ]
+    names, targets = {each.name for each in volumes}, {Path(each.mount_path) for each in volumes}
+    kept = [each for each in component.mounts if each.name not in names and Path(each.mount_path) not in targets]
+    return replace(
+        component,
+        args=arguments(combine(component.name, dict(component.args), settings.extra_args)),
+        mounts=(*kept, *volumes),
+        environment=tuple((dict(component.environment) | settings.extra_envs).items()),
+        patch=settings.patch,
+    )

@@ -1,0 +1,33 @@
+"""A coordinator replica on a control-plane host. It connects to etcd with the API server's client certificate."""
+
+from __future__ import annotations
+
+from kubefort.kubeadm.addresses import host_port
+from kubefort.kubeadm.flags import CLIENT_PORT
+from kubefort.model.coordinators import Coordinators
+from kubefort.model.document import encode
+from kubefort.model.spec import NodeSpec
+from kubefort.system.paths import COORDINATORS, PKI
+
+from kubefort_agent.core.resources import BundleCopy, CoordinatorUnit, File, Resource, Secret
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+
+
+def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:
+    """Return the replica's resources. Bundles come first, because it may become the leader as soon as it runs."""
+    key, addresses = f"store-key-{spec.store_epoch}", tuple(node.address for node in spec.control_planes())
+    own_first = sorted(addresses, key=lambda address: address != spec.node.address)
+    config = Coordinators(
+        epoch=spec.store_epoch,
+        address=spec.node.address,
+        addresses=addresses,
+        key=str(CACHE_DIRECTORY / key),
+        etcd=spec.cluster.external_etcd or tuple(f"https://{host_port(each, CLIENT_PORT)}" for each in own_first),
+        etcd_files=(f"{PKI}/etcd/ca.crt", f"{PKI}/apiserver-etcd-client.crt", f"{PKI}/apiserver-etcd-client.key"),
+    )
+    return (
+        *(BundleCopy(version, parts) for version, parts in spec.bundles.items()),
+        Secret(CACHE_DIRECTORY / key, key),
+        File(COORDINATORS, encode(config)),
+        CoordinatorUnit("kubefort-coordinator.service", ""),
+    )

@@ -1,0 +1,45 @@
+"""Add the flags, mounts and files of kubefort.kubeadm.hardening to a component."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import yaml
+from kubefort.kubeadm import hardening
+from kubefort.model.cluster import Cluster, arguments
+
+from kubefort_agent.core.components.component import Component, Mount
+from kubefort_agent.core.resources import Directory, File, Resource, Secret
+from kubefort_agent.core.resources.kept import Kept
+
+
+def hardened(component: Component, cluster: Cluster) -> Component:
+    """Return the component with what `encryptionAtRest`, `profiling` and `profile` add to it."""
+    name = component.name
+    if not (flags := hardening.flags(name, cluster)):
+        return component
+    volumes, documents = hardening.volumes(name, cluster), hardening.documents(name, cluster)
+    mounts = (Mount(each.name, each.host_path, each.mount_path, each.read_only) for each in volumes)
+    written = (Directory(Path(each.host_path), 0o700) for each in volumes if not each.read_only)
+    files = (File(path, yaml.safe_dump(content).encode(), 0o600) for path, content in documents.items())
+    return replace(
+        component,
+        args=arguments(dict(component.args) | flags),
+        mounts=(*component.mounts, *mounts),
+        settings=(*component.settings, *written, *files),
+    )
+
+
+def still_used(cluster: Cluster) -> Iterator[Resource]:
+    """Keep the files of a setting that is off if `extraArgs` name them: the API server cannot start without them.
+
+    A cluster that Kubefort created has such flags after another coordinator has adopted it.
+    """
+    named = {value for _, value in arguments(cluster.component("kube-apiserver").extra_args)}
+    if str(hardening.ENCRYPTION_CONFIG) in named and not cluster.encryption_at_rest:
+        yield Kept(Secret(hardening.ENCRYPTION_CONFIG, ""))
+    for path in (hardening.AUDIT_POLICY, hardening.ADMISSION_CONFIG):
+        if str(path) in named and path not in hardening.documents("kube-apiserver", cluster):
+            yield Kept(File(path, b""))

@@ -1,0 +1,207 @@
+"""kubelet: its configuration, flags and unit (cmd/kubeadm/app/phases/kubelet, componentconfigs/kubelet.go).
+
+kubelet always runs as a systemd service, because it starts the static pods.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import shlex
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from kubefort.config import kubectl_yaml
+from kubefort.disks import guard
+from kubefort.kubeadm import hardening
+from kubefort.kubeadm import kubelet as settings
+from kubefort.kubeadm.addresses import endpoint, local_api, node_api
+from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, certificate
+from kubefort.model.cluster import FlagValue, Taint, arguments
+from kubefort.model.spec import NodeSpec
+from kubefort.model.versions import ROLE_KEY
+from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.resources import (
+    CertificateFiles,
+    Directory,
+    File,
+    Kubeconfig,
+    KubeletFiles,
+    KubeletUnit,
+    Resource,
+    Sysctl,
+    resolv_conf,
+)
+from kubefort_agent.core.resources.shutdown_delay import ShutdownDelay
+
+KUBELET_CONFIG = KUBELET / "config.yaml"
+INSTANCE_CONFIG = KUBELET / "instance-config.yaml"
+FLAGS_FILE = KUBELET / "kubeadm-flags.env"
+UNIT = "kubelet.service"
+KUBEADM_DROP_IN = Path("/etc/systemd/system/kubelet.service.d/10-kubeadm.conf")
+"""An empty file here masks the drop-in in /usr/lib from the pkgs.k8s.io packages, which starts their kubelet binary."""
+
+DEFAULTS = {"el": "/etc/sysconfig/kubelet", "suse": "/etc/sysconfig/kubelet"}
+
+# kubeadm's unit waits for network-online.target, which delays static pods by minutes if the switch or DHCP is down.
+_UNIT = """\
+[Unit]
+Description=kubelet: The Kubernetes Node Agent
+Documentation=https://kubernetes.io/docs/
+After=network.target containerd.service
+StartLimitIntervalSec=0
+
+[Service]
+Environment="KUBELET_KUBECONFIG_ARGS=--kubeconfig={kubeconfig}"
+Environment="KUBELET_CONFIG_ARGS=--config={config}"
+EnvironmentFile=-{flags}
+EnvironmentFile=-{defaults}
+{guard}
+ExecStart=/usr/local/bin/kubelet $KUBELET_KUBECONFIG_ARGS $KUBELET_CONFIG_ARGS $KUBELET_KUBEADM_ARGS $KUBELET_EXTRA_ARGS
+Restart=always
+RestartSec=1
+{accounting}
+[Install]
+WantedBy=multi-user.target
+"""
+
+_KEEP_BLKIO = "IOAccounting=yes\n"
+"""On cgroup v1, systemd empties a controller's whole tree when the last unit that asks for it goes, and `kubectl exec`
+then fails in every pod. The agent's unit asks for blkio, and its package can be removed while pods keep running."""
+
+
+def runtime_endpoint(context: Context) -> str:
+    return f"unix://{context.facts.containerd_socket}"
+
+
+def configuration(context: Context) -> dict[str, object]:
+    """Return the KubeletConfiguration, without the zero values that kubeadm's marshaller writes."""
+    cluster, facts, table = context.spec.cluster, context.facts, context.rules
+    config: dict[str, object] = {
+        "cgroupDriver": facts.cgroup_driver,
+        "resolvConf": str(resolv_conf.PATH),
+        "rotateCertificates": "kubernetes" not in cluster.external_cas,
+        **settings.reserved(cluster, facts.cpus, facts.memory),
+    }
+    if settings.gets_serving_certificate(cluster):
+        config["tlsCertFile"] = str(KUBELET_SERVING_CRT)
+        config["tlsPrivateKeyFile"] = str(KUBELET_SERVING_CRT.with_suffix(".key"))
+    if table.runtime_endpoint_in_config:
+        config["containerRuntimeEndpoint"] = runtime_endpoint(context)
+    if table.fail_cgroup_v1 and facts.cgroup_version == 1:
+        config["failCgroupV1"] = False
+    return settings.configuration(cluster, config)
+
+
+def flags(context: Context) -> dict[str, FlagValue]:
+    """Return kubelet's flags: the settings that this version's configuration file cannot hold."""
+    node, table = context.spec.node, context.rules
+    result = {"hostname-override": node.name, "node-ip": ",".join(filter(None, (node.address, node.second_address)))}
+    if not table.runtime_endpoint_in_config:
+        result["container-runtime-endpoint"] = runtime_endpoint(context)
+    if table.pod_infra_image_flag:
+        result["pod-infra-container-image"] = context.image("pause")
+    taints = _taints(context)
+    if taints:
+        result["register-with-taints"] = ",".join(f"{t.key}={t.value}:{t.effect}" for t in taints)
+    return {**result, **context.spec.cluster.component("kubelet").extra_args}
+
+
+def _taints(context: Context) -> tuple[Taint, ...]:
+    """Return the taints to register with, so that no pod is scheduled before the coordinator sets them."""
+    is_reserved = context.spec.is_control_plane and not context.spec.cluster.control_plane_workloads
+    role = (Taint(ROLE_KEY, "NoSchedule"),) if is_reserved else ()
+    return (*role, *context.spec.node.taints)
+
+
+def api_server(context: Context) -> str:
+    """Return the URL of the API server that this host's kubelet uses: the local one or the cluster endpoint.
+
+    A joining control-plane host registers through the endpoint, because its own API server does not run yet.
+    """
+    spec = context.spec
+    bootstraps = spec.etcd.initial_cluster_state == "new" if spec.etcd is not None else spec.serves_api
+    if spec.is_control_plane and (bootstraps or spec.reaches("node")):
+        return local_api(spec.node)
+    public = endpoint(spec.cluster, spec.node, spec.peers)
+    return f"https://{public}" if spec.is_control_plane else node_api(spec.cluster, public)
+
+
+def kubelet(context: Context) -> tuple[Resource, ...]:
+    """Return kubelet's certificate, kubeconfig, configuration and unit, in this order."""
+    spec = context.spec
+    client_cert = certificate("kubelet", spec.cluster, spec.node, spec.peers)
+    if client_cert is None:
+        raise AssertionError("every host has a certificate for kubelet")
+    algorithm, server = spec.cluster.key_algorithm, api_server(context)
+    config = document(configuration(context))
+    line = " ".join(f"--{flag}={value}" for flag, value in arguments(flags(context)))
+    environment = f"KUBELET_KUBEADM_ARGS={json.dumps(line, ensure_ascii=False)}\n".encode()
+    instance = document({"containerRuntimeEndpoint": runtime_endpoint(context)})
+    started_with = digest(config, environment, server.encode())
+    serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
+    chosen, mode = settings.chosen(spec.cluster), hardening.file_mode(spec.cluster)
+    binary_digest = next((a.sha256 for a in spec.artifacts if a.kind == "binary" and a.name == "kubelet"), "")
+    # kubelet creates mirror pods as soon as an API server responds. The cluster's first API server rejects them until
+    # its priority classes exist, and kubelet would retry only a minute later, so restart kubelet once more.
+    # On every host, the restart also ends the backoff of kubelet's watches, which began without an API server.
+    complete = ("node",) if spec.reaches("node") else ()
+    return (
+        Directory(MANIFESTS, 0o755),
+        CertificateFiles(client_cert, algorithm),
+        *((CertificateFiles(replace(serving, issued_after=spec.renew_before), algorithm),) if serving else ()),
+        Kubeconfig(client_cert, algorithm, server, spec.cluster.name, PKI / "ca.crt"),
+        *_host_settings(context),
+        File(KUBELET_CONFIG, config, mode, unit=UNIT),
+        *((File(INSTANCE_CONFIG, instance),) if context.rules.runtime_endpoint_in_config else ()),
+        File(FLAGS_FILE, environment, unit=UNIT),
+        File(KUBEADM_DROP_IN, b"", mode, unit=UNIT),
+        KubeletFiles(chosen.get("cpuManagerPolicy") or "", chosen.get("memoryManagerPolicy") or ""),
+        KubeletUnit(
+            UNIT,
+            unit(context),
+            restart_on=(started_with, binary_digest, *complete, *context.restarted("kubelet")),
+            read_at_start=(KUBELET_SERVING_CRT,) if serving else (),  # only kubelet 1.32 and newer reloads it
+            mode=mode,
+        ),
+    )
+
+
+def unit(context: Context) -> str:
+    """Return the unit file: kubelet.service merged with kubeadm's drop-in 10-kubeadm.conf."""
+    return _UNIT.format(
+        kubeconfig=shlex.quote(str(KUBERNETES / "kubelet.conf")),
+        config=KUBELET_CONFIG,
+        guard=guard("kubelet"),
+        flags=FLAGS_FILE,
+        defaults=DEFAULTS.get(context.facts.os_family, "/etc/default/kubelet"),
+        accounting=_KEEP_BLKIO if context.facts.cgroup_version == 1 else "",
+    )
+
+
+def _host_settings(context: Context) -> Iterator[Resource]:
+    """Yield what kubelet's configuration requires of the host."""
+    cluster = context.spec.cluster
+    chosen = settings.chosen(cluster)
+    if "resolvConf" not in chosen:
+        yield pod_resolv_conf(context.spec)
+    if delay := settings.shutdown_seconds(cluster):
+        yield ShutdownDelay(delay)
+    if chosen.get("protectKernelDefaults"):
+        yield from (Sysctl(name, value) for name, value in settings.KERNEL_DEFAULTS.items())
+
+
+def pod_resolv_conf(spec: NodeSpec) -> resolv_conf.PodResolvConf:
+    return resolv_conf.PodResolvConf(spec.node.address, tuple(filter(None, settings.dns_servers(spec.cluster))))
+
+
+def document(content: Mapping[str, object]) -> bytes:
+    """Serialize to YAML with sorted keys, as kubeadm does."""
+    return kubectl_yaml.dump(dict(content)).encode()
+
+
+def digest(*contents: bytes) -> str:
+    return hashlib.sha256(b"\0".join(contents)).hexdigest()

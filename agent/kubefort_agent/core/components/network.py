@@ -1,0 +1,34 @@
+"""The routes and kubefort-vip. They depend on no other resource, so no other failure holds them back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kubefort.model.spec import NodeSpec
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.resources import PodRoutes, Resource, Unit
+
+VIP_UNIT = "kubefort-vip.service"
+
+
+def pod_routes(spec: NodeSpec) -> PodRoutes | None:
+    """Return the routes to the pods of the other hosts, or None if the host needs none."""
+    if not spec.reaches("node") or spec.cluster.pod_network != "routed":
+        return None
+    peers = ((cidr, via) for peer in spec.peers for cidr in peer.pod_cidrs if (via := peer.address_towards(cidr)))
+    addresses = tuple(filter(None, (spec.node.address, spec.node.second_address)))
+    use = spec.tunnel if spec.cluster.announces_pods else "send"
+    always = spec.cluster.pod_tunnel == "always"
+    return PodRoutes(spec.cluster.pod_subnets, spec.node.pod_cidrs, tuple(peers), addresses, use, always)
+
+
+def routes(context: Context) -> Iterator[Resource]:
+    """Yield `pod_routes`, if the host needs them."""
+    if found := pod_routes(context.spec):
+        yield found
+
+
+def vip_unit(context: Context) -> Unit:
+    """Return the unit that holds the virtual IP and the Service addresses."""
+    return Unit(VIP_UNIT, "", restart_on=context.restarted("kubefort-vip"))

@@ -1,0 +1,56 @@
+"""The health probes of a host's components."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.kubeadm.addresses import host_port, local_api
+from kubefort.kubeadm.flags import health_listener
+from kubefort.kubeadm.kubelet import healthz_url
+from kubefort.kubeadm.names import PORTS, PROXY
+from kubefort.kubeadm.proxy import proxy_healthz_url
+from kubefort.kubeadm.run_modes import runs_proxy
+from kubefort.model.spec import NodeSpec
+from kubefort.system.paths import PKI
+
+from kubefort_agent.core.components.balancer import STATUS_PORT
+
+
+@dataclass(frozen=True)
+class Probe:
+    """An HTTP GET that returns 200 if the component is healthy.
+
+    Attributes:
+        ca: The CA file that verifies the server's certificate; None skips verification (the host's own only).
+    """
+
+    component: str
+    url: str
+    ca: Path | None = None
+
+
+def health_address(component: str, spec: NodeSpec) -> str:
+    """Return the host:port at which the agent checks a control-plane component."""
+    listener = health_listener(component, spec.running.cluster, spec.node.address)
+    return host_port(listener.local(spec.node.address), listener.port)
+
+
+def probes(spec: NodeSpec) -> tuple[Probe, ...]:
+    """Return the probes of all components that should run at the spec's stage."""
+    result: list[Probe] = []
+    if spec.reaches("node") or (spec.is_control_plane and spec.reaches("etcd")):
+        result.append(Probe("kubelet", healthz_url(spec.cluster)))
+    if spec.reaches("node") and runs_proxy(spec):
+        result.append(Probe(PROXY, proxy_healthz_url(spec.cluster)))
+    if spec.balancer is not None and spec.reaches("control-plane" if spec.is_control_plane else "node"):
+        result.append(Probe(spec.balancer.kind, f"http://127.0.0.1:{STATUS_PORT}/healthz"))
+    if not spec.is_control_plane:
+        return tuple(result)
+    if spec.reaches("etcd") and spec.etcd is not None:
+        result.append(Probe("etcd", f"http://{health_address('etcd', spec)}/health"))
+    if spec.serves_api:
+        result.append(Probe("kube-apiserver", f"{local_api(spec.node)}/readyz", ca=PKI / "ca.crt"))
+        others = [name for name in PORTS if name not in ("etcd", "kube-apiserver")]
+        result += [Probe(name, f"https://{health_address(name, spec)}/healthz") for name in others]
+    return tuple(result)

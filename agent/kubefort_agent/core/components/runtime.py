@@ -1,0 +1,74 @@
+"""The container runtime and the pod network of one host: the configurations of containerd, crictl and CNI."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from kubefort.kubeadm.kubelet import chosen
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.components.host_files import mirror_logins
+from kubefort_agent.core.components.kubelet import runtime_endpoint
+from kubefort_agent.core.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Resource, Unit
+from kubefort_agent.core.resources.containerd_merge import CNI_PLUGINS, Needs
+from kubefort_agent.core.resources.pod_attachments import BRIDGE, NETWORK, HostPorts, PodBridge
+
+CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
+
+
+def cgroup_driver(context: Context) -> str:
+    """Return the cgroup driver that kubelet uses, which the operator may have chosen."""
+    return str(chosen(context.spec.cluster).get("cgroupDriver") or context.facts.cgroup_driver)
+
+
+def containerd_needs(context: Context, sandbox_image: str = "") -> Needs:
+    """Return what the host needs from containerd. The default sandbox image is the bundle's pause image."""
+    facts, network = context.facts, context.spec.cluster.pod_network
+    return Needs(
+        sandbox_image=sandbox_image or context.image("pause"),
+        systemd_cgroup=cgroup_driver(context) == "systemd",
+        cni_bin_dir=facts.cni_bin_dir if network == "routed" else CNI_PLUGINS,
+        own_network=network != "external",
+        oom_restricted=facts.oom_restricted,
+        selinux=facts.selinux,
+        mirror_logins=mirror_logins(context.spec.cluster),
+    )
+
+
+def cni_config(context: Context) -> bytes:
+    """Return the CNI configuration: a bridge with the host's pod CIDRs. Pod traffic is routed, not masqueraded."""
+    cidrs = context.spec.node.pod_cidrs
+    ipam = {
+        "type": "host-local",
+        "ranges": [[{"subnet": cidr}] for cidr in cidrs],
+        "routes": [{"dst": "::/0" if ":" in cidr else "0.0.0.0/0"} for cidr in cidrs],
+    }
+    bridge = {"type": "bridge", "bridge": BRIDGE, "isGateway": True, "ipMasq": False, "hairpinMode": True, "ipam": ipam}
+    portmap = {"type": "portmap", "capabilities": {"portMappings": True}}
+    config = {"cniVersion": "0.3.1", "name": NETWORK, "plugins": [bridge, portmap]}
+    return (json.dumps(config, indent=2) + "\n").encode()
+
+
+def runtime(context: Context) -> tuple[Resource, ...]:
+    """Return the resources that configure containerd for kubelet and run it."""
+    facts, routed = context.facts, context.spec.cluster.pod_network == "routed"
+    proxied = ("proxy",) if context.spec.cluster.proxy else ()  # without any value, a new drop-in causes no restart
+    return (
+        *(() if routed else (PluginLinks(facts.cni_bin_dir),)),
+        ContainerdConfig(containerd_needs(context), facts.containerd_socket, facts.containerd_certs_dir),
+        Unit("containerd.service", "", restart_on=(*proxied, *context.restarted("containerd"))),
+        CrictlConfig(runtime_endpoint(context)),
+    )
+
+
+def pod_network(context: Context) -> tuple[Resource, ...]:
+    """Return the CNI configuration for a routed pod network."""
+    if context.spec.cluster.pod_network != "routed" or not context.spec.node.pod_cidrs:
+        return ()
+    return (File(CNI_CONFIG, cni_config(context)),)
+
+
+def pod_attachments(context: Context) -> tuple[Resource, ...]:
+    """Return what keeps the running pods in a routed pod network."""
+    return (PodBridge(), HostPorts(context.facts.cni_bin_dir)) if context.spec.cluster.pod_network == "routed" else ()

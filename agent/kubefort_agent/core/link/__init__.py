@@ -1,0 +1,1 @@
+"""The connection to the coordinator, and the agent's client certificate."""

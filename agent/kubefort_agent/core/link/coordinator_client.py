@@ -1,0 +1,158 @@
+"""The client that fetches secrets, signed certificates and artifacts from the coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.spec import Artifact
+from kubefort.system import files, log, shutdown
+from kubefort.system.files import sha256
+from kubefort.system.retry import within
+from kubefort.v1 import fleet_pb2
+
+from kubefort_agent.system.host import CoordinatorSource, not_reached
+
+if TYPE_CHECKING:
+    from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
+
+CALL_TIMEOUT = 30.0
+CHUNK_TIMEOUT = 60.0
+
+T = TypeVar("T")
+Method = Callable[..., Awaitable[T]]
+
+_log = log.get("coordinator-client")
+
+
+class CoordinatorClient(CoordinatorSource):
+    """Makes calls over the channel that the stream keeps open. Calls raise Unavailable while disconnected.
+
+    Args:
+        stub: Returns the service stub while connected, otherwise None.
+        directory: Where artifacts are stored, named by SHA-256.
+    """
+
+    def __init__(self, stub: Callable[[], FleetServiceAsyncStub | None], directory: Path) -> None:
+        self._stub, self._directory = stub, directory
+        self._fetching: dict[str, asyncio.Lock] = {}
+
+    def _service(self, what: str) -> FleetServiceAsyncStub:
+        stub = self._stub()
+        if stub is None:
+            raise not_reached(what)
+        return stub
+
+    async def _call(self, what: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object) -> T:
+        service = self._service(what)
+        with translated():
+            return await _await_call(method(service)(request, timeout=CALL_TIMEOUT))
+
+    async def secret(self, name: str) -> bytes:
+        request = fleet_pb2.FetchSecretRequest(name=name)
+        return (await self._call(f"the secret {name}", lambda stub: stub.FetchSecret, request)).content
+
+    async def sign(self, name: str, request: str) -> str:
+        message = fleet_pb2.SignCertificateRequest(name=name, csr=request)  # glossary: allow
+        return (await self._call(f"the certificate {name}", lambda stub: stub.SignCertificate, message)).certificate
+
+    async def renew(self, request: str) -> str:
+        """Send a CSR and return the agent's new client certificate (PEM)."""
+        message = fleet_pb2.RenewIdentityRequest(csr=request)
+        return (await self._call("a new client certificate", lambda stub: stub.RenewIdentity, message)).certificate
+
+    async def announce_shutdown(self) -> None:
+        """Tell the coordinator if the host is powering off or rebooting. Gives up after `shutdown.ANNOUNCE_S`."""
+        try:
+            async with asyncio.timeout(shutdown.ANNOUNCE_S):
+                if self._stub() is not None and (kind := await shutdown.under_way()):
+                    message = fleet_pb2.AnnounceShutdownRequest(reboot=kind == "reboot")
+                    await self._call("an acknowledgement", lambda stub: stub.AnnounceShutdown, message)
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")
+
+    async def artifact(self, artifact: Artifact) -> Path:
+        target = self._directory / artifact.sha256
+        async with self._fetching.setdefault(artifact.sha256, asyncio.Lock()):
+            if target.exists() and await asyncio.to_thread(sha256, target) != artifact.sha256:
+                _log.warning("stored artifact is corrupt, downloading it again", artifact=artifact.name)
+                files.remove(target)
+            if not target.exists():
+                await self._fetch(artifact, target)
+        return target
+
+    def forget(self, artifact: Artifact) -> None:
+        files.remove(self._directory / artifact.sha256)
+
+    async def _fetch(self, artifact: Artifact, target: Path) -> None:
+        """Download into a .part file, resuming an earlier attempt, and rename it once its digest is verified."""
+        service = self._service(f"the artifact {artifact.name}")
+        files.make_directory(self._directory, 0o700)
+        part = target.with_name(target.name + ".part")
+        with part.open("ab") as file, translated():
+            offset = file.tell()
+            if offset < artifact.size:
+                _log.info("fetching", artifact=artifact.name, size=artifact.size, offset=offset)
+                await _await_call(_receive(service, artifact, file))
+            file.flush()
+            await asyncio.to_thread(os.fsync, file.fileno())
+        found = await asyncio.to_thread(sha256, part)
+        size = part.stat().st_size
+        if found != artifact.sha256:
+            if size < artifact.size:
+                raise Unavailable(
+                    f"the download of artifact {artifact.name} stopped after {size} of {artifact.size} bytes",
+                    "wait for the download to resume; if it does not, run `kfctl verify` on the coordinator",
+                )
+            files.remove(part)
+            raise KubefortError(
+                f"artifact {artifact.name} does not match the bundle: "
+                f"found sha256 {found} ({size} bytes), expected {artifact.sha256} ({artifact.size} bytes)",
+                "run `kfctl verify` on the coordinator",
+            )
+        os.replace(part, target)
+        files.sync_directory(self._directory)
+
+
+async def _receive(service: FleetServiceAsyncStub, artifact: Artifact, file: BinaryIO) -> None:
+    """Download the rest of the artifact and append it to the file."""
+    request = fleet_pb2.FetchArtifactRequest(sha256=artifact.sha256, offset=file.tell())
+    call = service.FetchArtifact(request)
+    try:
+        while isinstance(message := await within(CHUNK_TIMEOUT, call.read()), fleet_pb2.FetchArtifactResponse):
+            file.write(message.chunk)
+            if files.is_sync_due(len(message.chunk), file.tell()):
+                await asyncio.to_thread(os.fsync, file.fileno())
+    except TimeoutError as error:
+        raise Unavailable(f"received no data of artifact {artifact.name} for {CHUNK_TIMEOUT:.0f} s") from error
+    finally:
+        call.cancel()
+
+
+async def _await_call(call: Awaitable[T]) -> T:
+    """Await a call. Closing its channel cancels it; raise Unavailable then, instead of cancelling the caller."""
+    task = asyncio.ensure_future(call)
+    try:
+        await asyncio.wait({task})
+    finally:
+        task.cancel()
+    if task.cancelled():
+        raise Unavailable("the connection to the coordinator closed during the call", "wait for the agent to retry")
+    return task.result()
+
+
+@contextlib.contextmanager
+def translated() -> Iterator[None]:
+    """Convert gRPC errors to KubefortError."""
+    from grpc.aio import AioRpcError
+    from kubefort.pki.identity import as_error
+
+    try:
+        yield
+    except AioRpcError as error:
+        raise as_error(error) from error

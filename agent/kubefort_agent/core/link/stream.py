@@ -1,0 +1,403 @@
+"""The stream to the coordinator: it sends status and events, receives specs and requests, and always reconnects."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+from kubefort import __version__
+from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model import bounds, connectivity
+from kubefort.model.bgp import Bgp
+from kubefort.model.cluster import VirtualIP
+from kubefort.model.document import decode, encode
+from kubefort.model.health import HostHealth
+from kubefort.model.routes import RouteTable
+from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.spec import NodeSpec, Upgrade
+from kubefort.model.status import Check
+from kubefort.system import log
+from kubefort.system.retry import backoff, within
+from kubefort.v1 import fleet_pb2
+
+from kubefort_agent.core.link.coordinator_client import translated
+from kubefort_agent.core.link.identity import validity_error
+from kubefort_agent.core.link.pace import Pace
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.features.logs import streaming
+from kubefort_agent.features.logs.streaming import Read
+from kubefort_agent.features.power import signs_of_life
+from kubefort_agent.system.fingerprint import fingerprint
+
+if TYPE_CHECKING:
+    from grpc.aio import StreamStreamCall
+    from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
+
+ACCEPT_S = 1.0
+"""How long the first status waits for a response to the hello. A coordinator may have nothing to send."""
+PROTOCOL = 1
+STATUS_INTERVAL_S = 10.0
+STABLE_AFTER_S = 30.0
+"""After a stream has lasted this many seconds, the reconnect backoff is reset."""
+TIMEOUT = 30.0
+LOOKUP_SPREADS = 10
+"""Slows down lookups of the coordinator's address, so that a large fleet without one does not flood the API server."""
+"""Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
+
+_log = log.get("link")
+
+Request = fleet_pb2.ConnectRequest
+
+
+class RouteReceiver(Protocol):
+    """See kubefort_agent.core.reconcile.route_follower."""
+
+    @property
+    def table(self) -> RouteTable | None: ...
+
+    async def accept(self, data: bytes) -> bool: ...
+
+
+async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
+    """Show that the agent is alive, however long its check takes."""
+    with contextlib.suppress(KubefortError), translated():
+        await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
+
+
+async def _probe(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
+    if asked.kernel_s:
+        question = asked.address, asked.ports[0], [*asked.controls], asked.kernel_s
+        life, detail = await asyncio.to_thread(signs_of_life.probe_kernel, *question)
+    else:
+        life, detail = await signs_of_life.probe(asked.address, asked.ports, asked.controls)
+    try:
+        with translated():
+            await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=asked.id, life=life, detail=detail), timeout=TIMEOUT)
+    except KubefortError as error:
+        _log.warning("cannot report the probe of another host", address=asked.address, error=str(error))
+
+
+async def _send(
+    call: StreamStreamCall[Request, fleet_pb2.ConnectResponse],
+    requests: AsyncIterator[Request],
+    accepted: asyncio.Event,
+) -> None:
+    """Write the requests, and then close the stream. The reader of the call reports why it has ended.
+
+    gRPC can do this itself, but keeps iterating after the server has ended the call. That iterator would take a status
+    that is meant for the next stream.
+    """
+    from grpc.aio import AioRpcError, InternalError
+
+    try:
+        await call.wait_for_connection()  # otherwise the time in a queue would look like clock skew
+        await call.write(await anext(requests))
+        # If a write meets a refusal, gRPC replaces the coordinator's reason with "Internal error from Core".
+        with contextlib.suppress(TimeoutError):
+            await within(ACCEPT_S, accepted.wait())
+        async for request in requests:
+            await call.write(request)
+    except (AioRpcError, asyncio.InvalidStateError):
+        return
+    except Exception:  # noqa: BLE001 - the agent must keep managing the host
+        _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+    with contextlib.suppress(InternalError):
+        await call.done_writing()
+
+
+class Link:
+    """Keeps one stream open to the first coordinator that responds, trying the most recent address first.
+
+    Args:
+        held: Returns the host's current spec.
+        read_log: Reads a component's log for the coordinator.
+        refused: Called if a coordinator rejects the client certificate on disk.
+        elsewhere: Returns the fallback addresses, at which a coordinator restored from a backup may run.
+        hold: Holds back the API server's requests to etcd while the context is open.
+        check: Runs the preflight checks for another version, virtual IP or BGP settings.
+        health: Checks the host's health now.
+        follow: Saves a new CA bundle and, if needed, a new key and client certificate.
+        routes: Keeps the cluster's route table.
+        pace: The intervals at which to ping, report and reconnect.
+        secrets: Returns (name, content) of the named secrets that this host has.
+        announced: Looks up further fallback addresses, which takes a request.
+        shut_down: Accepts an order in a shutdown of the cluster.
+        connect: Takes part in a connectivity check.
+    """
+
+    def __init__(
+        self,
+        addresses: Callable[[], tuple[str, ...]],
+        identity: Path,
+        report: Report,
+        accept: Callable[[NodeSpec], None],
+        held: Callable[[], NodeSpec | None],
+        read_log: Read,
+        refused: Callable[[], None] = lambda: None,
+        elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
+        hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
+        check: Callable[[Upgrade | VirtualIP | Bgp | ServiceLoadBalancer], Awaitable[tuple[Check, ...]]] | None = None,
+        health: Callable[[], Awaitable[HostHealth]] | None = None,
+        follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
+        routes: RouteReceiver | None = None,
+        pace: Pace | None = None,
+        secrets: Callable[[Iterable[str]], Iterable[tuple[str, bytes]]] = lambda names: (),
+        announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None,
+        shut_down: Callable[[fleet_pb2.ShutDown], None] = lambda _: None,
+        connect: Callable[[connectivity.Request], Awaitable[connectivity.Answer]] | None = None,
+    ) -> None:
+        self._addresses, self._identity, self._report = addresses, identity, report
+        self._accept, self._held, self._read_log = accept, held, read_log
+        self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
+        self._health, self._follow, self._routes = health, follow, routes
+        self._secrets, self._announced, self._shut_down = secrets, announced, shut_down
+        self._connect = connect
+        self._found: tuple[str, ...] = ()
+        self._next_lookup = 0.0
+        self._routes_applied: int | None = None
+        self._stub: FleetServiceAsyncStub | None = None
+        self._last, self._last_contact = "", time.monotonic()
+        self._has_spec = False
+        self._pace, self._left, self._outdated = pace or Pace(), False, False
+
+    def stub(self) -> FleetServiceAsyncStub | None:
+        return self._stub
+
+    def current_spec(self) -> NodeSpec | None:
+        """Return the host's spec if the coordinator has sent it on the stream that is open now."""
+        return self._held() if self._has_spec else None
+
+    def reconnect(self) -> None:
+        """Leave the stream and forget its address, which the coordinator's host is about to lose."""
+        self._last, self._outdated = "", True
+        self._report.changed.set()
+
+    async def run(self) -> None:
+        """Connect and reconnect until cancelled."""
+        pauses = backoff(0.5, 10.0)
+        while True:
+            started = time.monotonic()
+            await self._try_addresses()
+            if time.monotonic() - started > STABLE_AFTER_S:
+                pauses = backoff(0.5, 10.0)
+            soon = self._replicas() and time.monotonic() - self._last_contact < TIMEOUT
+            pause = min(next(pauses), 1.0) if soon else next(pauses)
+            await asyncio.sleep(min(pause, 1.0) if self._left else self._pace.pause(pause))
+
+    def _replicas(self) -> str:
+        """Return the comma-separated addresses of all coordinator replicas, or "" if there is a single coordinator."""
+        spec = self._held()
+        return ",".join(self._elsewhere()) if spec is not None and spec.store_epoch else ""
+
+    async def _try_addresses(self) -> None:
+        """Try each address once."""
+        try:
+            known = dict.fromkeys(filter(None, (self._last, *self._addresses())))
+            # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
+            if not self._last or time.monotonic() - self._last_contact > TIMEOUT:
+                known |= dict.fromkeys(self._elsewhere())
+            elif self._replicas():
+                known = {}
+            if self._announced is not None and time.monotonic() - self._last_contact > TIMEOUT:
+                if time.monotonic() >= self._next_lookup:
+                    self._found = await self._announced()
+                    self._next_lookup = time.monotonic() + LOOKUP_SPREADS * self._pace.spread_s
+                known |= dict.fromkeys(self._found)
+            known = dict.fromkeys(filter(None, (self._replicas(), *known)))
+        except (KubefortError, OSError) as error:
+            _log.error("cannot determine the coordinator's address", error=str(error))
+            return
+        for address in known:
+            presented, contact, self._left = fingerprint(self._identity / "tls.crt"), self._last_contact, False
+            try:
+                await self._stream(address)
+                _log.info("disconnected from the coordinator", address=address)
+            except KubefortError as error:
+                why = validity_error(self._identity / "tls.crt") or ": ".join(filter(None, (error.message, error.hint)))
+                _log.warning("cannot connect to the coordinator", address=address, error=why)
+                if isinstance(error, Refused) and fingerprint(self._identity / "tls.crt") == presented:
+                    self._refused()
+            except Exception:  # noqa: BLE001 - the agent must keep managing the host
+                _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+            if self._left or (self._pace.spread_s and self._last_contact != contact):
+                return  # the whole fleet may have lost this stream, and must not try the next address at once
+
+    async def _stream(self, address: str) -> None:
+        """Run one stream until it closes or fails, or the client certificate on disk changes."""
+        from kubefort.pki import fleet_ca
+        from kubefort.pki.identity import Identity, channel, ping_interval
+        from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
+
+        presented = fingerprint(self._identity / "tls.crt")
+        who = Identity.load(self._identity)
+        trusts = fleet_ca.digest(who.ca) if self._follow is not None else ""
+        ping_s = max(self._pace.ping_s, ping_interval(address))
+        self._pace.begin_stream()
+        self._outdated = False
+        async with channel(address, who, ping_s) as open_channel:
+            stub: FleetServiceAsyncStub = FleetServiceStub(open_channel)
+            with translated():
+                call = stub.Connect()  # type: ignore[call-arg, unused-ignore]
+                accepted = asyncio.Event()
+                tasks = {asyncio.create_task(_send(call, self._requests(presented, trusts, ping_s), accepted))}
+                try:
+                    async for answer in call:
+                        accepted.set()
+                        if answer.HasField("pace"):
+                            self._pace.follow(answer.pace)
+                            self._report.changed.set()
+                            if self._stub is None and self._pace.needs_new_channel(ping_s, ping_interval(address)):
+                                self._left, self._last = True, address
+                                return
+                            continue
+                        if self._stub is None:
+                            _log.info("connected", address=address)
+                            self._stub, self._last = stub, address
+                        if answer.HasField("spec"):
+                            self._receive_spec(answer.spec)
+                        elif answer.HasField("shutdown"):
+                            self._shut_down(answer.shutdown)
+                        elif answer.HasField("routes"):
+                            await self._receive_routes(answer.routes)
+                        else:
+                            task = asyncio.create_task(self._answer(stub, answer))
+                            tasks.add(task)
+                            task.add_done_callback(tasks.discard)
+                finally:
+                    if self._stub is not None:
+                        self._last_contact = time.monotonic()
+                    self._stub, self._has_spec = None, False
+                    call.cancel()
+                    for task in tasks:
+                        task.cancel()
+
+    async def _answer(self, stub: FleetServiceAsyncStub, message: fleet_pb2.ConnectResponse) -> None:
+        if message.HasField("log"):
+            await streaming.answer(stub, message.log, self._read_log)
+        elif message.HasField("trust") and self._follow is not None:
+            await self._follow(message.trust)
+            self._report.changed.set()  # makes `_requests` notice the new files, and reconnect
+        elif message.HasField("probe"):
+            await _probe(stub, message.probe)
+        elif message.HasField("keys"):
+            try:
+                held = [
+                    fleet_pb2.HeldSecret(name=name, content=each) for name, each in self._secrets(message.keys.names)
+                ]
+                with translated():
+                    await stub.ReportKeys(
+                        fleet_pb2.ReportKeysRequest(id=message.keys.id, secrets=held), timeout=TIMEOUT
+                    )
+            except (KubefortError, OSError) as error:
+                _log.warning("cannot send the cluster's keys to the restored coordinator", error=str(error))
+        elif message.HasField("hold") and self._hold is not None:
+            try:
+                async with self._hold():
+                    with translated():
+                        await stub.Holding(fleet_pb2.HoldingRequest(id=message.hold.id), timeout=TIMEOUT)
+            except KubefortError as error:
+                _log.warning("cannot hold requests to etcd during its leader transfer", error=str(error))
+        elif message.HasField("checks") and self._check is not None:
+            try:
+                asked, what = message.checks, "the preflight request"
+                if asked.vip:
+                    found = await self._check(decode(asked.vip, VirtualIP, what))
+                elif asked.bgp:
+                    found = await self._check(decode(asked.bgp, Bgp, what))
+                elif asked.pools:
+                    found = await self._check(decode(asked.pools, ServiceLoadBalancer, what))
+                else:
+                    found = await self._check(decode(asked.upgrade, Upgrade, what))
+                request = fleet_pb2.ReportChecksRequest(
+                    id=message.checks.id, checks=bounds.encode(found, bounds.MAX_ANSWER_BYTES)
+                )
+                with translated():
+                    await stub.ReportChecks(request, timeout=TIMEOUT)
+            except KubefortError as error:
+                _log.warning("cannot report the preflight results", error=str(error))
+        elif message.health.connectivity:
+            await self._take_part(stub, message.health)
+        elif message.HasField("health") and self._health is not None:
+            try:
+                _, found_now = await asyncio.gather(_acknowledge(stub, message.health.id), self._health())
+                health = bounds.encode(found_now, bounds.MAX_ANSWER_BYTES)
+                result = fleet_pb2.ReportHealthRequest(id=message.health.id, health=health)
+                with translated():
+                    await stub.ReportHealth(result, timeout=TIMEOUT)
+            except KubefortError as error:
+                _log.warning("failed to report the result of a health check", error=str(error))
+
+    async def _take_part(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:
+        try:
+            request = decode(asked.connectivity, connectivity.Request, "the request for a connectivity check")
+            found = await self._connect(request) if self._connect else connectivity.Answer()
+            answer = bounds.encode(found, bounds.MAX_ANSWER_BYTES)
+            with translated():
+                await stub.ReportHealth(
+                    fleet_pb2.ReportHealthRequest(id=asked.id, connectivity=answer), timeout=TIMEOUT
+                )
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot take part in a connectivity check", error=str(error))
+
+    def _receive_spec(self, document: bytes) -> None:
+        self._has_spec = False
+        try:
+            self._accept(decode(document, NodeSpec, "the spec from the coordinator"))
+            self._has_spec = True
+        except (InvalidInput, Refused) as error:
+            _log.error("spec refused", error=str(error))
+            self._report.event("SpecRefused", str(error), kind="Warning")
+
+    async def _receive_routes(self, update: bytes) -> None:
+        """Raise InvalidInput for an invalid update. That ends the stream, and the next hello gets a fitting update."""
+        if self._routes is not None and await self._routes.accept(update) and self._routes.table is not None:
+            self._routes_applied = self._routes.table.version
+            self._report.changed.set()
+
+    def _held_routes(self) -> fleet_pb2.HeldRoutes | None:
+        if self._routes is None:
+            return None
+        table = self._routes.table or RouteTable(0, "")
+        return fleet_pb2.HeldRoutes(version=table.version, digest=table.digest)
+
+    async def _requests(self, identity: object, trusts: str = "", ping_s: float = 0.0) -> AsyncIterator[Request]:
+        """Yield the hello, then the status on every change and at the pace, and the events."""
+        report, held, self._routes_applied = self._report, self._held(), None
+        yield Request(
+            hello=fleet_pb2.Hello(
+                version=__version__,
+                protocol=PROTOCOL,
+                generation=held.generation if held else 0,
+                term=held.term if held else 0,
+                time=time.time(),
+                machine_id=report.status().facts.machine_id,
+                spec=encode(held) if held else b"",
+                routes=self._held_routes(),
+                trusts=trusts,
+                ping_s=ping_s,
+            )
+        )
+        alone = not self._replicas()
+        while not (
+            self._outdated or fingerprint(self._identity / "tls.crt") != identity or (alone and self._replicas())
+        ):
+            report.changed.clear()
+            if self._pace.take_turn(status := report.status()):
+                yield Request(status=bounds.encode(status, bounds.MAX_STATUS_BYTES))
+            if self._routes_applied is not None:
+                applied, self._routes_applied = self._routes_applied, None
+                yield Request(routes_applied=applied)
+            while report.events:
+                event = report.events[0]
+                yield Request(event=bounds.encode(event, bounds.MAX_EVENT_BYTES))
+                if report.events and report.events[0] is event:
+                    report.events.popleft()
+            with contextlib.suppress(TimeoutError):
+                await within(STATUS_INTERVAL_S, report.changed.wait())
+        self._left = True
+        _log.info("reconnecting: the client certificate or the coordinators' addresses changed")

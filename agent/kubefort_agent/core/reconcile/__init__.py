@@ -1,0 +1,1 @@
+"""The reconciler, which makes a host match its NodeSpec and reports the result."""

@@ -1,0 +1,299 @@
+"""What the agent reports to the coordinator: the latest status, and events in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import platform
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from kubefort import __version__
+from kubefort.model import reasons
+from kubefort.model.crash_signatures import explain
+from kubefort.model.disks import MissingData
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import (
+    MAX_LINES,
+    BgpStatus,
+    CertificateState,
+    Check,
+    Condition,
+    Event,
+    KubeletFiles,
+    NodeStatus,
+    Pending,
+    RuntimeStatus,
+    ServiceAddressStatus,
+    ShutdownStatus,
+)
+from kubefort.system import log
+
+from kubefort_agent.core.reconcile.converge import Outcome
+from kubefort_agent.core.reconcile.grace import GracePeriods
+from kubefort_agent.core.resources import restore_check
+from kubefort_agent.system import boot, facts
+
+MAX_EVENTS = 500
+SLOW_S = 60.0
+REPORT_INTERVAL_S = 3600.0
+"""Seconds after which a crash with the same cause is reported again."""
+
+_log = log.get("report")
+
+
+def is_paused(spec: NodeSpec) -> bool:
+    """Return whether the operator has paused reconciliation of this host."""
+    return spec.paused_until > time.time()
+
+
+class Report:
+    """Collects status and events. `changed` is set when there is news to send; events queue while disconnected."""
+
+    def __init__(self, host_name: str, root: Path = Path("/")) -> None:
+        self.host_name = host_name
+        self.changed = asyncio.Event()
+        self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self.reboot = boot.RebootCheck(root, platform.release())
+        self.grace = GracePeriods(root)
+        self.running_kubelet: Callable[[Path, NodeSpec], KubeletFiles | None] = lambda root, spec: None
+        self._boot_id = boot.boot_id(root)
+        self._root = root
+        self._spec: NodeSpec | None = None
+        self._outcome = Outcome()
+        self._checks: tuple[Check, ...] | None = None
+        self._health: tuple[Check, ...] | None = None
+        self._doubtful_since = 0.0
+        self._conditions: tuple[Condition, ...] = ()
+        self._vip: dict[str, object] | None = {}
+        self._service_addresses: ServiceAddressStatus | None = None
+        self._service_networks: tuple[str, ...] | None = None
+        self._bgp: BgpStatus | None = None
+        self._shutdown: ShutdownStatus | None = None
+        self._certificates: tuple[CertificateState, ...] = ()
+        self._runtime: RuntimeStatus | None = None
+        self._missing_data: tuple[MissingData, ...] = ()
+        self._warnings: dict[str, tuple[Check, ...]] = {}
+        self._reported_error: Pending | None = None
+        self._crashes: dict[str, tuple[str, float]] = {}
+        self._applying: dict[str, Pending] = {}
+        self._comparing = Outcome()
+
+    def begin(self, spec: NodeSpec) -> None:
+        """Start a pass. For a new generation, discard the results of the previous one."""
+        if self._spec is not None and self._spec.generation == spec.generation:
+            return
+        self._spec, self._checks = spec, None
+        comparing = Pending("", reasons.COMPARING, f"comparing the host with generation {spec.generation}")
+        self._outcome = self._comparing = Outcome(pending=[comparing])
+        self.changed.set()
+
+    @contextlib.asynccontextmanager
+    async def in_progress(self, resource: str, soon: float = 2.0) -> AsyncIterator[None]:
+        """Report that a resource is being applied, if that takes longer than `soon` seconds."""
+        timer = asyncio.get_running_loop().call_later(soon, self._report_applying, resource)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            if resource in self._applying:
+                del self._applying[resource]
+                self.changed.set()
+
+    def _report_applying(self, resource: str) -> None:
+        self._applying[resource] = Pending(resource, reasons.APPLYING, f"applying {resource}")
+        self.changed.set()
+
+    def record_outcome(self, spec: NodeSpec, outcome: Outcome, checks: tuple[Check, ...] | None) -> None:
+        """Record the outcome of a pass, and emit an event for a new error."""
+        old = self._summary()
+        self._spec, self._outcome, self._checks = spec, outcome, checks
+        if self._summary() != old:
+            self.changed.set()
+        if outcome.error and outcome.error != self._reported_error and outcome.error.reason != reasons.DATA_MISSING:
+            self.event("Failed", outcome.error.message[:2000], kind="Warning")
+        self._reported_error = outcome.error
+
+    def conditions(self, conditions: Sequence[Condition]) -> None:
+        """Record probe results. An unhealthy condition keeps the time at which it first became unhealthy."""
+        since = {condition.name: condition.since for condition in self._conditions if not condition.ok}
+        found = tuple(
+            each if each.ok else msgspec.structs.replace(each, since=since.get(each.name) or time.time())
+            for each in conditions
+        )
+        for condition in found:
+            self._crashed(condition)
+        if found != self._conditions:
+            self._conditions = found
+            self.changed.set()
+
+    def _crashed(self, condition: Condition) -> None:
+        """Emit an event for each new cause of a component's exit, so that a crash loop produces only one.
+
+        If the cause is unknown, wait SLOW_S first: the component may just be slow to start.
+        """
+        cause, now = explain(condition.name, condition.log), time.monotonic()
+        if not condition.log or (cause is None and time.time() - condition.since < SLOW_S):
+            return
+        known = cause.summary if cause else ""
+        reported = self._crashes.get(condition.name)
+        if reported is None or reported[0] != known or now - reported[1] > REPORT_INTERVAL_S:
+            self._crashes[condition.name] = (known, now)
+            self.event(
+                "ComponentExited",
+                f"{condition.name} exited: {known or condition.log[-1]}",
+                diff=condition.log,
+                kind="Warning",
+            )
+
+    def health(self, failed: tuple[Check, ...]) -> None:
+        """Record what failed in a health check."""
+        if failed != self._health:
+            self._health = failed
+            self.changed.set()
+
+    def doubt(self, *, is_doubtful: bool) -> None:
+        """Record whether there is a sign that pods do not work here."""
+        if is_doubtful != bool(self._doubtful_since):
+            self._doubtful_since = time.time() if is_doubtful else 0.0
+            self.changed.set()
+
+    def vip(self, status: dict[str, object] | None) -> None:
+        """Record the status of kubefort-vip, or None if it is unknown."""
+        self._vip = status
+
+    def service_addresses(self, status: ServiceAddressStatus | None) -> None:
+        """Record what the host does with its Service addresses."""
+        if status != self._service_addresses:
+            self._service_addresses = status
+            self.changed.set()
+
+    def bgp(self, status: BgpStatus | None) -> None:
+        """Record the BGP sessions and announcements."""
+        if status != self._bgp:
+            self._bgp = status
+            self.changed.set()
+
+    def shutdown(self, status: ShutdownStatus) -> None:
+        """Record the host's progress in a shutdown of the cluster."""
+        self._shutdown = status
+        self.changed.set()
+
+    def service_networks(self, networks: tuple[str, ...] | None) -> None:
+        """Record the networks in which the host can hold Service addresses."""
+        if networks != self._service_networks:
+            self._service_networks = networks
+            self.changed.set()
+
+    def certificates(self, certificates: tuple[CertificateState, ...]) -> None:
+        """Record the certificates on disk and whether they are served."""
+        if certificates != self._certificates:
+            self._certificates = certificates
+            self.changed.set()
+
+    def runtime(self, runtime: RuntimeStatus) -> None:
+        """Record the host's container runtimes."""
+        if runtime != self._runtime:
+            self._runtime = runtime
+            self.changed.set()
+
+    def missing_data(self, missing: tuple[MissingData, ...]) -> None:
+        """Record the directories whose disks are missing."""
+        if missing != self._missing_data:
+            self._missing_data = missing
+            self.changed.set()
+
+    def warn(self, topic: str, warnings: tuple[Check, ...]) -> None:
+        """Replace the warnings on one topic. The status is sent at once only if the set of warning names changes."""
+        if {each.name for each in warnings} != {each.name for each in self._warnings.get(topic, ())}:
+            self.changed.set()
+        self._warnings[topic] = warnings
+
+    def applied(self, key: str, diff: tuple[str, ...], reason: str, touched: float = 0.0) -> None:
+        """Emit an event with one of reasons.APPLIED. `touched` is the Unix time of the drift, or 0 if unknown."""
+        if reason == reasons.DRIFT_REPAIRED:
+            when = time.strftime(", changed at %H:%M:%S", time.localtime(touched)) if touched else ""
+            self.event(reason, f"{key}: restored{when}", diff=diff, kind="Warning")
+        elif reason == reasons.RESTORED_AT_START:
+            self.event(reason, f"{key}: restored when the agent started", diff=diff)
+        else:  # the diff of a planned change would read like damage, such as "is missing"
+            _log.info("changed", resource=key, diff=list(diff[:10]))
+            self.event(reason, f"{key}: applied as planned")
+
+    def event(
+        self, reason: str, message: str, *, diff: tuple[str, ...] = (), kind: Literal["Normal", "Warning"] = "Normal"
+    ) -> None:
+        _log.info(reason, message=message, diff=list(diff[:10]))
+        self.events.append(Event(time.time(), self.host_name, reason, message, kind, diff[:MAX_LINES]))
+        self.changed.set()
+
+    @property
+    def waits_for_disk(self) -> bool:
+        return self._outcome.error is not None and self._outcome.error.reason == reasons.DATA_MISSING
+
+    @property
+    def converged(self) -> bool:
+        return self._spec is not None and self._outcome.in_sync and not self._applying
+
+    def status(self) -> NodeStatus:
+        """Return the current status."""
+        spec, outcome = self._spec, self._outcome
+        remaining = () if self._applying and outcome is self._comparing else outcome.pending
+        # The error comes first: a waiting operator sees only the first few lines, and the cause matters most.
+        pending = (*((outcome.error,) if outcome.error else ()), *self._applying.values(), *remaining)
+        waits = spec is not None and spec.adopted and (spec.stage == "enrolled" or is_paused(spec))
+        if len(pending) > MAX_LINES:
+            more = f"and {len(pending) - MAX_LINES + 1} more lines; run `kubefort-agent plan` on the host to see all"
+            pending = (*pending[: MAX_LINES - 1], Pending("", reasons.OUT_OF_SYNC, more))
+        return NodeStatus(
+            observed_generation=spec.generation if spec else 0,
+            converged=self.converged,
+            facts=facts.report(self._root, spec.node.address if spec else ""),
+            conditions=self._conditions,
+            pending=pending,
+            preflight=self._checks,
+            version=__version__,
+            vip=self._vip or {},
+            vip_unknown=self._vip is None,
+            service_addresses=self._service_addresses,
+            service_networks=self._service_networks,
+            runtime=self._runtime,
+            certificates=self._certificates,
+            warnings=tuple(each for warnings in self._warnings.values() for each in warnings),
+            kubelet=self.running_kubelet(self._root, spec) if spec and waits else None,
+            boot_id=self._boot_id,
+            booted=self.reboot.booted,
+            reboot_required=self.reboot.reasons(),
+            restore_check=restore_check.passed(self._root) if spec and spec.restore_check else "",
+            checks=self._health,
+            busy=self.grace.is_busy(),
+            bgp=self._bgp,
+            missing_data=self._missing_data,
+            shutdown=self._shutdown,
+            doubtful_since=self._doubtful_since,
+        )
+
+    def summary(self) -> str:
+        """Return the one-line status that `systemctl status` shows."""
+        if self._shutdown is not None:
+            return "shutting down with the cluster"
+        if self._spec is None:
+            return "waiting for the first spec"
+        prefix = f"generation {self._spec.generation}, stage {self._spec.stage}"
+        if is_paused(self._spec):
+            until = time.strftime("%Y-%m-%d %H:%M", time.localtime(self._spec.paused_until))
+            return f"{prefix}: paused until {until}, pending differences: {len(self._outcome.pending)}"
+        if self._applying:
+            return f"{prefix}: {', '.join(each.message for each in self._applying.values())}"[:200]
+        if not self._outcome.in_sync:
+            return f"{prefix}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
+        bad = [condition.name for condition in self._conditions if condition.failed]
+        return f"{prefix}: unhealthy: {', '.join(bad)}" if bad else f"{prefix}: in sync"
+
+    def _summary(self) -> object:
+        generation = self._spec.generation if self._spec else 0
+        return generation, self._outcome.pending, self._outcome.error, self._checks, self.converged

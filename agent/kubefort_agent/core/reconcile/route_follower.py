@@ -1,0 +1,53 @@
+"""Apply updates of the route table as they arrive: a join must not wait for a slow pass on another host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kubefort.errors import KubefortError
+from kubefort.model.routes import RouteTable, decode_update, difference, updated
+from kubefort.system import log
+
+from kubefort_agent.core.components.network import pod_routes
+from kubefort_agent.core.reconcile.ledger import Ledger
+from kubefort_agent.core.reconcile.report import is_paused
+from kubefort_agent.core.reconcile.spec_file import SpecFile
+from kubefort_agent.system import Host
+
+_log = log.get("routes")
+
+
+class RouteFollower:
+    """Stores each update and changes only its routes. It emits no event, because every host would emit the same one.
+
+    `recheck` is called if the next pass must compare all routes, and report what is wrong.
+    """
+
+    def __init__(self, host: Host, specs: SpecFile, ledger: Ledger, recheck: Callable[[], None]) -> None:
+        self._host, self._specs, self._ledger, self._recheck = host, specs, ledger, recheck
+
+    @property
+    def table(self) -> RouteTable | None:
+        """The table that the host has."""
+        return self._host.route_file.table
+
+    async def accept(self, data: bytes) -> bool:
+        """Apply an encoded RouteUpdate, and return whether that succeeded. Raises InvalidInput and changes nothing."""
+        file, spec = self._host.route_file, self._specs.spec
+        table = updated(file.table, decode_update(data))
+        changed, is_first = difference(file.routes, table.routes), file.table is None
+        file.replace(table)
+        _log.info("pod routes received", version=table.version, routes=len(table.routes), changed=len(changed))
+        routes = pod_routes(spec) if spec is not None else None
+        is_left = spec is not None and routes is not None and (is_paused(spec) or routes.key not in self._ledger)
+        try:
+            if routes is not None and not is_left:
+                await routes.follow(self._host, changed)
+            file.save()
+        except (KubefortError, OSError) as error:
+            _log.warning("cannot apply the pod routes", error=str(error))
+            self._recheck()
+            return False
+        if is_left or (routes is not None and is_first):
+            self._recheck()
+        return True

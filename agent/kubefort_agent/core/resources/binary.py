@@ -1,0 +1,128 @@
+"""A binary from a bundle."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.model.spec import Artifact
+from kubefort.system import files
+from kubefort.system.files import sha256
+from kubefort.system.paths import ARTIFACTS
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.system import Host, processes
+from kubefort_agent.system.fingerprint import fingerprint
+from kubefort_agent.system.runtimes.installations import BUNDLED
+
+DIRECTORY = BUNDLED
+LINKS = Path("/usr/local/bin")
+
+TOOLS = ("crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl")
+"""No service on the host runs these, so repairing one can wait for the coordinator. For all other binaries, the
+artifact stays cached (60 MB for kubelet) so that they can be repaired while the coordinator is unreachable."""
+
+BOOTING_S = 60.0
+"""For this long after boot, tools of the right size are not hashed (200 MB in total). The control plane needs the
+disk, and pods need their routes, which are applied later in the same pass."""
+
+
+@dataclass(frozen=True)
+class Binary(Resource):
+    """A binary installed as DIRECTORY/VERSION/NAME. `link` is the resource that puts it on the PATH."""
+
+    artifact: Artifact
+    version: str
+    late = True
+
+    @property
+    def key(self) -> str:
+        return f"binary {self.artifact.name} {self.version}"
+
+    @property
+    def path(self) -> Path:
+        return DIRECTORY / self.version / self.artifact.name
+
+    @property
+    def link(self) -> Link:
+        return Link(LINKS / self.artifact.name, str(self.path))
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (self.path,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        if self._can_defer_check(host):
+            return ()
+        token = (fingerprint(host.path(self.path)), self.artifact.sha256)
+        return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
+
+    def _can_defer_check(self, host: Host) -> bool:
+        with contextlib.suppress(OSError):
+            if self.artifact.name in TOOLS and self.key not in host.check_cache:
+                booting = processes.age(1, host.root) < BOOTING_S
+                return booting and host.path(self.path).stat().st_size == self.artifact.size
+        return False
+
+    async def _check(self, local: Path) -> tuple[str, ...]:
+        if not local.exists():
+            return (f"{self.path}: is missing",)
+        found = await asyncio.to_thread(sha256, local)
+        if found != self.artifact.sha256:
+            return (f"{self.path}: sha256 is {found}, expected {self.artifact.sha256}",)
+        return () if os.access(local, os.X_OK) else (f"{self.path}: is not executable",)
+
+    async def apply(self, host: Host) -> None:
+        source = await host.source.artifact(self.artifact)
+        is_tool = self.artifact.name in TOOLS  # a cached file that stays must not share later damage to the binary
+        if not (is_tool and await asyncio.to_thread(_link, source, host.path(self.path))):
+            await asyncio.to_thread(install, source, host.path(self.path))
+        if is_tool:
+            host.source.forget(self.artifact)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return RestoreFile(str(self.path)), RestoreFile(str(ARTIFACTS / self.artifact.sha256))
+
+
+def _link(source: Path, local: Path) -> bool:
+    """Like `install`, without writing the data again. Return False if that fails, as it does across file systems."""
+    files.make_directory(local.parent)
+    temporary = local.with_name(f".{local.name}.tmp")
+    temporary.unlink(missing_ok=True)
+    try:
+        os.link(source, temporary)
+    except OSError:
+        return False
+    try:
+        with temporary.open("rb") as file:
+            os.fchmod(file.fileno(), 0o755)
+            os.fsync(file.fileno())
+        os.replace(temporary, local)
+    finally:
+        temporary.unlink(missing_ok=True)  # a rename leaves it if both names are the same file
+    files.sync_directory(local.parent)
+    return True
+
+
+def install(source: Path, local: Path) -> None:
+    """Copy the file atomically and durably, in chunks. A running process keeps its old binary."""
+    files.make_directory(local.parent)
+    temporary = local.with_name(f".{local.name}.tmp")
+    try:
+        with source.open("rb") as reader, files.open_large(temporary) as writer:
+            shutil.copyfileobj(reader, writer, 1 << 20)
+            os.fchmod(writer.fileno(), 0o755)
+            writer.flush()
+            os.fsync(writer.fileno())
+        os.replace(temporary, local)
+    except BaseException:  # do not leave a partial file on a full disk
+        temporary.unlink(missing_ok=True)
+        raise
+    files.sync_directory(local.parent)

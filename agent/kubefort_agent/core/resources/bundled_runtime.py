@@ -1,0 +1,134 @@
+"""The resources that only a runtime from the bundle needs: containerd's unit and data, and the CNI plugins."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.model.spec import Artifact
+from kubefort.system import files
+from kubefort.system.paths import ARTIFACTS
+
+from kubefort_agent.core.resources import containerd_data
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import install
+from kubefort_agent.core.resources.file import before
+from kubefort_agent.core.resources.undo import RemoveCniPlugin, RemoveContainerdData, RemoveContainerdUnit, Undo
+from kubefort_agent.core.resources.undo_files import RestoreFile, RestoreLink
+from kubefort_agent.core.resources.unit import Unit
+from kubefort_agent.system import Host
+from kubefort_agent.system.fingerprint import fingerprint
+from kubefort_agent.system.runtimes.installations import CNI_DIRECTORY, CNI_RECORDS
+
+
+@dataclass(frozen=True)
+class ContainerdData(Resource):
+    """containerd's directories. containerd creates them; this resource records which of them a reset may remove."""
+
+    key = "containerd data"
+    check_interval_s = 3600.0
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return ()
+
+    async def apply(self, host: Host) -> None:
+        """Do nothing."""
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveContainerdData(containerd_data.unused(host), containerd_data.absent(host)),)
+
+
+@dataclass(frozen=True)
+class ContainerdUnit(Unit):
+    """The unit of the bundle's containerd.
+
+    It has the same name as the unit of a distribution's package, and overrides that unit. A host therefore never runs
+    two containerd daemons, and Docker uses this one.
+    """
+
+    @property
+    def key(self) -> str:
+        return f"bundled unit {self.name}"
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        state, local = await host.systemd.show(self.name), host.path(self.path)
+        original = RestoreLink(str(self.path), os.readlink(local)) if local.is_symlink() else before(host, self.path)
+        # If the host gets a containerd package later, its unit stays enabled and running, as its installation intended.
+        return (RemoveContainerdUnit(original, state.enabled or not state.exists, state.running or not state.exists),)
+
+
+@dataclass(frozen=True)
+class CniPlugin(Resource):
+    """A plugin in /opt/cni/bin. A file that the agent did not write is never replaced or removed.
+
+    The plugin is a copy and not a link: network add-ons update plugins from containers that mount only this directory.
+    """
+
+    artifact: Artifact
+
+    @property
+    def key(self) -> str:
+        return f"cni plugin {self.artifact.name}"
+
+    @property
+    def path(self) -> Path:
+        return CNI_DIRECTORY / self.artifact.name
+
+    @property
+    def record(self) -> Path:
+        return CNI_RECORDS / self.artifact.name
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (self.path,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        token = (fingerprint(host.path(self.path)), self.artifact.sha256)
+        return await host.cached_check(self.key, token, lambda: self._check(host))
+
+    async def _check(self, host: Host) -> tuple[str, ...]:
+        local = host.path(self.path)
+        if not os.path.lexists(local):
+            return (f"{self.path}: is missing",)
+        written = self._written(host)
+        if not written or local.is_symlink() or (found := await asyncio.to_thread(files.sha256, local)) not in written:
+            return ()
+        if found != self.artifact.sha256:
+            return (f"{self.path}: is from another bundle, expected version {self.artifact.version}",)
+        return () if os.access(local, os.X_OK) else (f"{self.path}: is not executable",)
+
+    async def apply(self, host: Host) -> None:
+        source = await host.source.artifact(self.artifact)
+        if await self._check(host):  # an add-on may have written the file during the download
+            files.write(host.path(self.record), "\n".join(sorted({*self._written(host), self.artifact.sha256})))
+            await asyncio.to_thread(install, source, host.path(self.path))
+
+    def _written(self, host: Host) -> list[str]:
+        record = host.path(self.record)
+        return record.read_text().split() if record.exists() else []
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        created = tuple(str(parent) for parent in self.path.parents if not host.path(parent).exists())
+        return (
+            RemoveCniPlugin(str(self.path), str(self.record)),
+            RestoreFile(str(self.record), created=(str(CNI_RECORDS), *created)),
+        )
+
+
+@dataclass(frozen=True)
+class Download(Resource):
+    """An artifact in the host's cache, so that an upgrade or a rollback does not need the coordinator to install it."""
+
+    artifact: Artifact
+
+    @property
+    def key(self) -> str:
+        return f"download {self.artifact.name} {self.artifact.sha256[:12]}"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return () if host.path(ARTIFACTS / self.artifact.sha256).exists() else (f"{self.key}: is missing",)
+
+    async def apply(self, host: Host) -> None:
+        await host.source.artifact(self.artifact)

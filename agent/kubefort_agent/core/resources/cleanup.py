@@ -1,0 +1,160 @@
+"""Remove what a cluster leaves on a host: processes, mounts, directories, network devices and firewall chains."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kubefort.errors import KubefortError
+from kubefort.system.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
+from kubefort.system.process import CommandFailed, run
+
+from kubefort_agent.core.resources import old_etcd_data
+from kubefort_agent.system.mounts import mount_points, mounted_below
+from kubefort_agent.system.network import firewall, loopback_delay, proxy_rules, tunnel
+from kubefort_agent.system.network.pod_networks import CNI_CONFIGURATIONS
+
+if TYPE_CHECKING:
+    from kubefort_agent.system.host import Host
+
+DIRECTORIES = (
+    "/etc/kubernetes",
+    "/var/lib/kubelet",
+    "/var/lib/etcd",
+    CNI_CONFIGURATIONS,
+    "/var/lib/cni",
+    "/var/log/pods",
+    "/var/log/containers",
+    "/opt/kubefort",
+    "/usr/libexec/kubernetes",  # kubelet creates its volume plugin directory here
+    "/var/lib/kubefort/secrets",
+    "/var/lib/kubefort/units",
+    "/var/lib/kubefort/docker-images",
+    "/var/lib/kubefort/artifacts",
+    "/var/lib/kubefort-vip",
+)
+SHARED = (str(KUBERNETES), CNI_CONFIGURATIONS, "/usr/libexec/kubernetes")
+"""Directories in which operators and add-ons also keep files. A reset moves what is left there to DIRECTORY.reset-*."""
+KUBEADM_CREDENTIALS = (
+    *(f"{name}.conf" for name in ("admin", "super-admin", "kubelet", "controller-manager", "scheduler")),
+    *(
+        f"pki/{name}.key"
+        for name in (
+            *("ca", "sa", "front-proxy-ca", "front-proxy-client", "apiserver", "apiserver-kubelet-client"),
+            *("apiserver-etcd-client", "etcd/ca", "etcd/server", "etcd/peer", "etcd/healthcheck-client"),
+        )
+    ),
+)
+"""Files below /etc/kubernetes that an adopted host must not keep. The coordinator has or can reissue each of them."""
+DEVICES = ("cni0",)
+POD_SLICE = "kubepods.slice"
+
+
+def unused_directories(host: Host) -> tuple[str, ...]:
+    """Return the DIRECTORIES that contain no files yet. A later reset may remove their contents."""
+    used = {directory for directory in DIRECTORIES if directory != str(ETCD_DATA) and _has_files(host.path(directory))}
+    if any(path.is_file() or _has_files(path) for path in _etcd_entries(host)):
+        used.add(str(ETCD_DATA))
+    return tuple(directory for directory in DIRECTORIES if directory not in used)
+
+
+def _etcd_entries(host: Host) -> list[Path]:
+    return [host.path(ETCD_DATA / name) for name in old_etcd_data.in_use(host.path(ETCD_DATA))]
+
+
+def _has_files(directory: Path) -> bool:
+    return any(names for _, _, names in os.walk(directory))
+
+
+async def stop(host: Host) -> None:
+    """Stop kubelet and all pods, and unmount their volumes so that their files can be removed."""
+    await host.systemd.stop("kubelet.service")
+    with contextlib.suppress(CommandFailed):
+        await host.containerd.remove_containers()
+    # containerd does not list a container that runc was still creating.
+    await host.systemd.kill(POD_SLICE)
+    for point in mount_points(host.root):  # stacked mounts are listed once for each mount
+        await run("umount", "--lazy", point, check=False)
+        if "/netns/" in point:
+            with contextlib.suppress(OSError):
+                host.path(point).unlink()
+
+
+def prune_artifacts(host: Host, digests: set[str]) -> None:
+    """Remove the cached artifacts, including partial downloads, whose SHA-256 is not in `digests`."""
+    directory = host.path(ARTIFACTS)
+    for file in directory.iterdir() if directory.is_dir() else ():
+        if file.name.removesuffix(".part") not in digests:
+            file.unlink(missing_ok=True)
+
+
+def remove_control_groups(root: Path) -> None:
+    """Remove the pod cgroups that have no processes."""
+    base = root / "sys/fs/cgroup"
+    for pattern in ("kubepods*", "*/kubepods*"):
+        for top in base.glob(pattern):
+            for directory, _, _ in os.walk(top, topdown=False):
+                with contextlib.suppress(OSError):
+                    os.rmdir(directory)
+
+
+async def _stop_pod_slices(host: Host) -> None:
+    """Stop the transient slice units that kubelet's systemd cgroup driver created; they outlive their cgroups.
+
+    Stopping the top slice stops those below it and would kill their processes, so it stays while its cgroup is in use.
+    """
+    if not host.path(f"/sys/fs/cgroup/{POD_SLICE}").exists():
+        await host.systemd.stop(POD_SLICE)
+
+
+async def wipe(host: Host, directories: tuple[str, ...]) -> None:
+    """Remove directories, devices and chains, and restart containerd with its original configuration.
+
+    The etcd data directory is removed only if it is empty. Files in SHARED directories are moved, not deleted.
+    """
+    if str(ETCD_DATA) in directories:
+        with contextlib.suppress(OSError):
+            host.path(ETCD_DATA).rmdir()
+    directories = tuple(directory for directory in directories if directory != str(ETCD_DATA))
+    inside = mounted_below(host.root, directories)
+    if inside:
+        raise KubefortError(
+            f"cannot remove directories that contain mounted file systems: {', '.join(sorted(inside))}",
+            f"run `fuser -vm {inside[0]}` to find its users, then `umount {inside[0]}`; the reset continues "
+            "automatically",
+        )
+    for directory in directories:
+        path = host.path(directory)
+        if directory in SHARED and _has_files(path):
+            _move_contents(path)
+        if path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink()):
+            for inner in path.iterdir():
+                shutil.rmtree(inner) if inner.is_dir() and not inner.is_symlink() else inner.unlink()
+        elif path.exists():
+            shutil.rmtree(path)
+    for device in DEVICES:
+        if host.path(f"/sys/class/net/{device}").exists():
+            await host.routes.remove_link(device)
+    await tunnel.remove()
+    await firewall.remove_kubernetes()
+    await proxy_rules.remove_tables_and_ipvs("none", host.root)
+    with contextlib.suppress(CommandFailed):  # without nft, the table cannot exist
+        await loopback_delay.remove_table()
+    remove_control_groups(host.root)
+    await _stop_pod_slices(host)
+    await host.systemd.reload()
+    await run("systemctl", "try-restart", "containerd.service", check=False, timeout=90)
+    host.check_cache.clear()
+
+
+def _move_contents(directory: Path) -> None:
+    """Move the entries and not the directory itself, which may be a mount point or watched by containerd."""
+    prefix = time.strftime(f"{directory.name}.reset-%Y%m%dT%H%M%SZ-", time.gmtime())
+    target = Path(tempfile.mkdtemp(prefix=prefix, dir=directory.parent))
+    for entry in sorted(directory.iterdir()):
+        shutil.move(entry, target / entry.name)

@@ -1,0 +1,80 @@
+"""A container that Docker runs and restarts."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.starts import digest_of
+from kubefort_agent.core.resources.undo import RemoveContainer, Undo
+from kubefort_agent.system import Host
+from kubefort_agent.system.runtimes import docker
+
+
+@dataclass(frozen=True)
+class Container(Resource):
+    """A Docker container on the host network, with --restart=always.
+
+    Attributes:
+        mounts: (host path, container path, read-only) for each bind mount.
+        read_at_start: Files that the process reads only at startup. A change recreates the container.
+        score: The oom_score_adj, or None for Docker's default.
+        user: The user to run as, or "" for the image's default.
+        restarted: Changing this value recreates the container.
+        capabilities: Capabilities to add to Docker's defaults.
+    """
+
+    name: str
+    image: str
+    command: tuple[str, ...]
+    environment: tuple[tuple[str, str], ...] = ()
+    mounts: tuple[tuple[str, str, bool], ...] = ()
+    read_at_start: tuple[Path, ...] = ()
+    score: int | None = None
+    replaces: tuple[str, ...] = ()
+    user: str = ""
+    restarted: str = ""
+    capabilities: tuple[str, ...] = ()
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return tuple(directory / "*" for directory in docker.TASKS)
+
+    @property
+    def key(self) -> str:
+        return f"container {self.name}"
+
+    def digest(self, host: Host) -> str:
+        """Return a digest of all the settings that require a new container when they change."""
+        read = digest_of(host, self.read_at_start) if self.read_at_start else ""
+        text = repr((self.image, self.command, self.environment, self.mounts, self.score, read))
+        text = f"{text}{self.user}{self.restarted}{' '.join(self.capabilities)}"
+        return hashlib.sha256(text.encode()).hexdigest()
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        """Query Docker only after a container has started or exited, and once a minute."""
+        digest, changes = self.digest(host), docker.change_token(host.root)
+        token = changes and (changes, digest, time.monotonic() // 60)
+        return await host.cached_check(self.key, token, lambda: docker.difference(self.name, digest))
+
+    async def apply(self, host: Host) -> None:
+        await docker.run(
+            self.name,
+            self.digest(host),
+            self.image,
+            self.command,
+            environment=dict(self.environment),
+            volumes=[f"{source}:{target}:{'ro' if read_only else 'rw'}" for source, target, read_only in self.mounts],
+            oom_score_adj=self.score,
+            user=self.user or None,
+            cap_add=list(self.capabilities),
+        )
+
+    async def stop(self, host: Host) -> None:
+        await docker.remove(self.name)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveContainer(self.name),)

@@ -1,0 +1,76 @@
+"""Remove the directories that the bundle's containerd created."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.system import files
+from kubefort.system.process import run
+
+from kubefort_agent.system import mounts, processes
+from kubefort_agent.system.host import Host
+from kubefort_agent.system.runtimes import installations
+from kubefort_agent.system.runtimes.containerd import NAMESPACE
+from kubefort_agent.system.runtimes.containerd_store import TASKS
+
+DATA = ("/var/lib/containerd", "/run/containerd")
+"""containerd's default root and state. Directories that the operator configured instead are never removed."""
+SIDE_DIRECTORIES = ("/opt/containerd/bin", "/opt/containerd/lib", "/opt/containerd", "/etc/cni/net.d", "/etc/cni")
+"""containerd creates these empty directories when it starts."""
+
+
+def unused(host: Host) -> tuple[str, ...]:
+    """Return the DATA directories that hold nothing yet."""
+    return tuple(directory for directory in DATA if not _entries(host.path(directory)))
+
+
+def absent(host: Host) -> tuple[str, ...]:
+    """Return the directories that do not exist yet, each before its parent."""
+    return tuple(directory for directory in (*DATA, *SIDE_DIRECTORIES) if not host.path(directory).exists())
+
+
+async def mark_namespaces(host: Host) -> None:
+    """Make namespaces that hold only images visible to `remove`, which runs after containerd has stopped."""
+    with contextlib.suppress(KubefortError):
+        for name in {*await host.containerd.namespaces()} - {NAMESPACE}:
+            files.make_directory(host.path(DATA[0]) / TASKS / name, 0o711)
+
+
+async def remove(host: Host, emptied: tuple[str, ...], created: tuple[str, ...]) -> None:
+    """Stop leftover shims, unmount and delete the contents of `emptied`, and remove the empty `created` directories.
+
+    Nothing is deleted if the host now has its own containerd, or if other software, such as nerdctl, has used this one.
+    Raises KubefortError if a file system stays mounted.
+    """
+    namespaces = {path.name for directory in DATA for path in host.path(directory).glob(f"{TASKS}/*")}
+    if installations.own_binary("containerd") or namespaces - {NAMESPACE}:
+        return
+    # After a rollback from containerd 2 to containerd 1, the newer shims stay behind without their containers.
+    for pid in processes.masters("containerd-shim-runc-v2", NAMESPACE, host.root):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    for point in mounts.mounted_below(host.root, emptied):
+        await run("umount", "--lazy", point, check=False)
+    if mounted := mounts.mounted_below(host.root, emptied):
+        raise KubefortError(
+            f"cannot remove containerd's data: {mounted[0]} is still mounted",
+            f"run `umount {mounted[0]}`; the reset continues automatically",
+        )
+    for entry in (entry for directory in emptied for entry in _entries(host.path(directory))):
+        if entry.is_dir() and not entry.is_symlink():
+            await asyncio.to_thread(shutil.rmtree, entry)  # images can take longer to delete than the watchdog allows
+        else:
+            entry.unlink()
+    for directory in created:
+        with contextlib.suppress(OSError):
+            host.path(directory).rmdir()
+
+
+def _entries(directory: Path) -> list[Path]:
+    return [entry for entry in directory.iterdir() if entry.name != "lost+found"] if directory.is_dir() else []

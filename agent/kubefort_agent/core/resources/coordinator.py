@@ -1,0 +1,77 @@
+"""The resources of a coordinator replica: its systemd unit and the bundles."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.model.bundle import SIGNATURE
+from kubefort.model.spec import Artifact
+from kubefort.system import files
+from kubefort.system.paths import COORDINATOR, REPLICA
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.secret import REPLACED
+from kubefort_agent.core.resources.starts import digest_of
+from kubefort_agent.core.resources.undo import RemoveCoordinator, Undo
+from kubefort_agent.core.resources.unit import Unit
+from kubefort_agent.system import Host
+
+
+def keep_replica(host: Host, term: int) -> Path | None:
+    """Copy the replica's state and keys to REPLACED, and return the directory. Return None if there is no replica.
+
+    A coordinator that starts a new term replaces them with its own, which may be older: it may be from a backup.
+    """
+    source, target = host.path(COORDINATOR), REPLACED / f"coordinator-{term}"
+    if not host.path(REPLICA).exists():
+        return None
+    files.make_directory(host.path(target), 0o700)
+    # The log comes after the database, so that it has every page of a checkpoint that runs meanwhile.
+    for pattern in (REPLICA.name, f"{REPLICA.name}-wal", "pki/**/*", "secrets/**/*", "s3-credentials"):
+        for path in filter(Path.is_file, source.glob(pattern)):
+            files.write(host.path(target) / path.relative_to(source), path.read_bytes(), 0o600)
+    return target
+
+
+@dataclass(frozen=True)
+class CoordinatorUnit(Unit):
+    """The coordinator's unit. On undo, it keeps running only on the host that has the coordinator's database."""
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveCoordinator(self.name),)
+
+
+@dataclass(frozen=True)
+class BundleCopy(Resource):
+    """A bundle in the coordinator's directory. It is complete once the last of `parts`, the manifest, exists.
+
+    The signature, if any, is the part before it, and can change while the manifest stays the same.
+    """
+
+    version: str
+    parts: tuple[Artifact, ...]
+    check_interval_s = 60.0
+
+    @property
+    def key(self) -> str:
+        return f"bundle {self.version}"
+
+    @property
+    def directory(self) -> Path:
+        return COORDINATOR / "bundles" / self.version
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        checked = self.parts[-2:] if SIGNATURE in (part.name for part in self.parts) else self.parts[-1:]
+        same = all(digest_of(host, [self.directory / part.name]) == part.sha256 for part in checked)
+        return () if same else (f"{self.directory}: is missing or differs from the leader's bundle",)
+
+    async def apply(self, host: Host) -> None:
+        """Fetch all parts before changing anything: on the leader, this directory may hold a newer bundle."""
+        fetched = [await host.source.artifact(each) for each in self.parts]
+        directory = host.path(self.directory)
+        files.make_directory(host.path(COORDINATOR), 0o700)
+        files.remove(directory / self.parts[-1].name)
+        for part, source in zip(self.parts, fetched, strict=True):
+            await asyncio.to_thread(files.link_or_copy, source, directory / part.name)

@@ -1,0 +1,44 @@
+"""A directory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.system import files
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RemoveDirectory
+from kubefort_agent.system import Host
+
+
+@dataclass(frozen=True)
+class Directory(Resource):
+    """A directory with a mode. Its contents are not managed."""
+
+    path: Path
+    mode: int = 0o755
+
+    @property
+    def key(self) -> str:
+        return f"directory {self.path}"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (self.path,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        local = host.path(self.path)
+        if not local.is_dir():
+            return (f"{self.path}: is missing",)
+        found = local.stat().st_mode & 0o7777
+        return () if found == self.mode else (f"{self.path}: mode is {found:04o}, expected {self.mode:04o}",)
+
+    async def apply(self, host: Host) -> None:
+        local = host.path(self.path)
+        files.make_directory(local, self.mode)
+        local.chmod(self.mode)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return () if host.path(self.path).is_dir() else (RemoveDirectory(str(self.path)),)

@@ -1,0 +1,87 @@
+"""The first data of a member that founds an etcd cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.disks import etcd_has_data
+from kubefort.errors import TimedOut
+from kubefort.system import files
+from kubefort.system.paths import ETCD_DATA
+from kubefort.system.process import run
+
+from kubefort_agent.core.resources import old_etcd_data
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.system import Host
+from kubefort_agent.system.etcd_wal import FIRST, is_uncommitted
+
+CONTAINER = "kubefort-etcd-founding"
+RECORD = "etcd.founded"
+TIMEOUT_S = 300.0
+_ANY_PORT = "http://127.0.0.1:0"
+
+
+@dataclass(frozen=True)
+class EtcdFounding(Resource):
+    """Creates the data of a new cluster's member, once.
+
+    etcd founds a cluster whenever it starts without data, unless it has --initial-cluster-state=existing. The etcd that
+    a run mode restarts always has that flag. So the agent runs `image` without it and without a network, until etcd has
+    logged the list of members. No flag has to change later, and there is no moment at which a restart could found.
+
+    Attributes:
+        flags: The flags that name the member and its cluster.
+        founded: The cluster is known to exist, whatever this host remembers.
+    """
+
+    image: str
+    flags: tuple[str, ...]
+    founded: bool = False
+
+    @property
+    def key(self) -> str:
+        return "etcd-founding"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        done = self.founded or started_with(host, RECORD)
+        return () if done else (f"{ETCD_DATA}: has no data of the new cluster yet",)
+
+    async def apply(self, host: Host) -> None:
+        """Create the data next to `member`, rename it, and only then record that. Data that exists is kept."""
+        data = host.path(ETCD_DATA)
+        scratch = data / old_etcd_data.SCRATCH
+        if not etcd_has_data(host.root):
+            if scratch.exists():  # an earlier attempt was interrupted
+                await host.containerd.remove_container(CONTAINER)
+                await asyncio.to_thread(shutil.rmtree, scratch)
+            files.make_directory(scratch, 0o700)
+            await self._found(host, scratch / "member")
+            await run("sync", *map(str, scratch.rglob("*")), timeout=TIMEOUT_S)
+            old_etcd_data.set_aside(data, old_etcd_data.TORN)
+            os.replace(scratch / "member", data / "member")
+        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
+        files.sync_directory(data)
+        record_start(host, RECORD, self.image)
+
+    async def _found(self, host: Host, member: Path) -> None:
+        directory = ETCD_DATA / old_etcd_data.SCRATCH
+        listen = (f"--listen-client-urls={_ANY_PORT}", f"--listen-peer-urls={_ANY_PORT}")
+        command = ("etcd", f"--data-dir={directory}", *listen, *self.flags)
+        deadline = time.monotonic() + TIMEOUT_S
+        async with host.containerd.running(CONTAINER, self.image, command, directory, 2 * TIMEOUT_S) as etcd:
+            while not (member / "wal" / FIRST).exists() or is_uncommitted(member):
+                if (await asyncio.wait([etcd], timeout=0.05))[0]:
+                    etcd.result()
+                if etcd.done() or time.monotonic() > deadline:
+                    raise TimedOut(f"etcd did not write its first log to {directory}", "check the disk with `dmesg`")
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RestoreFile(str(RECORDS / RECORD)),)

@@ -1,0 +1,71 @@
+"""The kubeconfig that kubectl uses on a control-plane host."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+from kubefort.config import kubectl, kubectl_yaml
+from kubefort.errors import KubefortError
+from kubefort.system import files
+from kubefort.system.paths import KUBERNETES
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.undo import RemoveKubectlEntries, Undo, edit_kubectl_entries
+from kubefort_agent.system import Host
+from kubefort_agent.system.fingerprint import fingerprint
+
+ADMIN = KUBERNETES / "admin.conf"
+COPY = kubectl.DIRECTORY / kubectl.SOURCE
+
+
+@dataclass(frozen=True)
+class KubectlConfig(Resource):
+    """A copy of admin.conf for the cluster's endpoint, and the users' entries made from it (kubefort.config.kubectl).
+
+    The entries therefore follow certificate renewals and CA rotations.
+    """
+
+    server: str
+    check_interval_s = 60.0
+
+    @property
+    def key(self) -> str:
+        return "kubeconfig for kubectl"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (ADMIN,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        token = (fingerprint(host.path(ADMIN)), fingerprint(host.path(COPY)), self)
+        return await host.cached_check(self.key, token, lambda: self._check(host))
+
+    async def _check(self, host: Host) -> tuple[str, ...]:
+        if not host.path(COPY).exists() or _unfinished(host).exists():
+            return (f"{COPY}: is missing",)
+        return () if host.path(COPY).read_text() == self._content(host) else (f"{COPY}: differs from {ADMIN}",)
+
+    def _content(self, host: Host) -> str:
+        try:
+            config = yaml.safe_load(host.path(ADMIN).read_bytes())
+            config["clusters"][0]["cluster"]["server"] = self.server
+        except (yaml.YAMLError, LookupError, TypeError) as error:
+            raise KubefortError(f"{ADMIN} is not a valid kubeconfig") from error
+        return kubectl_yaml.dump(config, sort_keys=False)
+
+    async def apply(self, host: Host) -> None:
+        content = self._content(host)
+        files.write(_unfinished(host), "")
+        files.write(host.path(COPY), content, 0o600)
+        await edit_kubectl_entries(host, "update")
+        files.remove(_unfinished(host))
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveKubectlEntries(),)
+
+
+def _unfinished(host: Host) -> Path:
+    """Return the file that exists while the users' entries are updated, so that a crash does not skip a user."""
+    return host.path(kubectl.DIRECTORY / "updating")

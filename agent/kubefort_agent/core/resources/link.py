@@ -1,0 +1,55 @@
+"""A symbolic link."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.system import files
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RestoreLink
+from kubefort_agent.system import Host
+from kubefort_agent.system.runtimes.installations import ASIDE
+
+
+@dataclass(frozen=True)
+class Link(Resource):
+    """A symlink from `path` to `target`. An existing file at `path` is renamed, and restored on undo."""
+
+    path: Path
+    target: str
+
+    @property
+    def key(self) -> str:
+        return f"link {self.path}"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (self.path,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        local = host.path(self.path)
+        if local.is_symlink():
+            found = os.readlink(local)
+            return () if found == self.target else (f"{self.path}: points to {found}, expected {self.target}",)
+        return (
+            f"{self.path}: is a file, expected a link to {self.target}"
+            if local.exists()
+            else f"{self.path}: is missing",
+        )
+
+    async def apply(self, host: Host) -> None:
+        local = host.path(self.path)
+        aside = local.with_name(local.name + ASIDE)
+        if local.exists() and not local.is_symlink() and not aside.exists():  # never overwrite the original backup
+            local.rename(aside)
+        files.link(local, self.target)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        local = host.path(self.path)
+        if local.is_symlink():
+            return (RestoreLink(str(self.path), os.readlink(local)),)
+        return (RestoreLink(str(self.path), aside=f"{self.path}{ASIDE}"),)

@@ -1,0 +1,53 @@
+"""A kernel module."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.system import files
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.lines import has_line, with_line
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RemoveLine
+from kubefort_agent.system import Host, kernel
+
+PATH = Path("/etc/modules-load.d/kubefort.conf")
+
+
+@dataclass(frozen=True)
+class Module(Resource):
+    """A module that is loaded or built in, also after a reboot. Undo leaves it loaded, because it may be in use."""
+
+    name: str
+
+    @property
+    def key(self) -> str:
+        return f"module {self.name}"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (PATH,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        lines = []
+        if not kernel.has_module(self.name, host.root):
+            lines.append(f"kernel module {self.name}: is not loaded")
+        if not has_line(host.path(PATH), self.name):
+            lines.append(f"{PATH}: + {self.name}")
+        return tuple(lines)
+
+    async def apply(self, host: Host) -> None:
+        files.write(host.path(PATH), with_line(host.path(PATH), self.name, self.name))
+        if not kernel.has_module(self.name, host.root):
+            error = await kernel.load_module(self.name, host.root)
+            if error:
+                raise KubefortError(
+                    f"cannot load kernel module {self.name}: {error}",
+                    f"install the kernel modules (Debian: linux-image-$(uname -r)), then run `modprobe {self.name}`",
+                )
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveLine(str(PATH), self.name),)

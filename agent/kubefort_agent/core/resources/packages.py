@@ -1,0 +1,86 @@
+"""Kubefort's own packages, staged for a self-upgrade, and the result of installing them."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.model import reasons
+from kubefort.model.spec import Artifact
+from kubefort.system import files
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RemoveDirectory
+from kubefort_agent.system import Host
+
+
+@dataclass(frozen=True)
+class Packages(Resource):
+    """Packages staged in the `self_upgrade` directory, each with the checksum from the spec.
+
+    Undo removes that whole directory, so it must follow the installer's undo: without its state, the installer would
+    start over.
+    """
+
+    self_upgrade: Path
+    name: str
+    packages: tuple[Artifact, ...]
+
+    @property
+    def directory(self) -> Path:
+        return self.self_upgrade / self.name
+
+    @property
+    def key(self) -> str:
+        return f"packages in {self.directory}"
+
+    def _missing(self, host: Host) -> list[Artifact]:
+        return [each for each in self.packages if not host.path(self.directory / each.name).exists()]
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return tuple(f"{self.directory / each.name}: is missing" for each in self._missing(host))
+
+    async def apply(self, host: Host) -> None:
+        directory = host.path(self.directory)
+        files.make_directory(directory, 0o700)
+        for each in self._missing(host):
+            os.replace(await host.source.artifact(each), directory / each.name)
+        files.sync_directory(directory)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RemoveDirectory(str(self.self_upgrade), recursive=True),)
+
+
+@dataclass(frozen=True)
+class Installed(Resource):
+    """The result of a self-upgrade. The installer writes a status word and a reason to the file `state`."""
+
+    state: Path
+
+    @property
+    def key(self) -> str:
+        return f"installation {self.state}"
+
+    def _read(self, host: Host) -> tuple[str, str]:
+        local = host.path(self.state)
+        status, _, reason = (local.read_text().strip() if local.exists() else "").partition(" ")
+        return status, reason
+
+    def diff_reason(self, host: Host) -> str:
+        status, _ = self._read(host)
+        return reasons.SELF_UPGRADE_ROLLED_BACK if status == "returned" else reasons.OUT_OF_SYNC
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        status, reason = self._read(host)
+        if status == "installed":
+            return ()
+        messages = {
+            "returning": f"rolling back to the previous packages: {reason}",
+            "returned": f"rolled back to the previous packages: {reason}",
+        }
+        return (messages.get(status, "the new packages are being installed"),)
+
+    async def apply(self, host: Host) -> None:
+        """Do nothing. The installer does the work, and it outlives this agent process."""

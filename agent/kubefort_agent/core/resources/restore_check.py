@@ -1,0 +1,81 @@
+"""A test of an etcd restore, before anything is stopped for the real one."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model import reasons
+from kubefort.model.spec import Artifact
+from kubefort.system import etcdutl, files
+from kubefort.system.paths import ARTIFACTS, ETCD_DATA, STATE
+
+from kubefort_agent.core.resources import old_etcd_data
+from kubefort_agent.core.resources.base import Resource, ResourceError
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RemoveDirectory, RestoreFile
+from kubefort_agent.system import Host
+
+PASSED = STATE / "restore-check"
+MEMBER = ETCD_DATA / "member"
+SCRATCH = ETCD_DATA / f"{old_etcd_data.SCRATCH}-check"
+
+
+def passed(root: Path) -> str:
+    """Return the token of the restore check that has passed on the host with this root directory, or ""."""
+    try:
+        return (root / PASSED.relative_to("/")).read_text()
+    except FileNotFoundError:
+        return ""
+
+
+@dataclass(frozen=True)
+class RestoreCheck(Resource):
+    """Restores the snapshot `artifact`, or the member's own data if it is None, on etcd's disk and discards the result.
+
+    The decrypted snapshot stays on the host for the real restore, until this resource leaves the spec.
+    """
+
+    token: str
+    artifact: Artifact | None
+    tool: Path
+
+    @property
+    def key(self) -> str:
+        return f"restore-check {self.token}"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        source = f"snapshot {self.artifact.name}" if self.artifact else MEMBER
+        return () if passed(host.root) == self.token else (f"{source}: has not passed a test restore yet",)
+
+    async def apply(self, host: Host) -> None:
+        try:
+            await self._restore(host)
+        except Unavailable:  # the download continues with the next pass
+            raise
+        except (KubefortError, OSError) as error:
+            raise ResourceError(reasons.RESTORE_CHECK_FAILED, str(error)) from error
+        files.write(host.path(PASSED), self.token, 0o600)
+
+    async def _restore(self, host: Host) -> None:
+        source = await host.source.artifact(self.artifact) if self.artifact else host.path(MEMBER / "snap/db")
+        if not source.exists():
+            raise KubefortError(f"the host has no etcd data: {MEMBER}/snap/db does not exist")
+        tool, scratch = host.path(self.tool), host.path(SCRATCH)
+        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
+        try:
+            await etcdutl.restore(
+                tool, source, scratch, "check", "http://localhost:2380", "check", copied=not self.artifact
+            )
+            if not (await etcdutl.content(tool, scratch / "member/snap/db")).keys:
+                raise KubefortError("the etcd data contains no keys")
+        finally:
+            await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        names = (self.artifact.sha256, f"{self.artifact.sha256}.part") if self.artifact else ()
+        downloads = (RestoreFile(str(ARTIFACTS / name)) for name in names)
+        return RestoreFile(str(PASSED)), RemoveDirectory(str(SCRATCH), recursive=True), *downloads

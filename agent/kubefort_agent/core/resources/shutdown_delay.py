@@ -1,0 +1,53 @@
+"""The time for which the kubelet may delay a shutdown, to stop its pods."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.system import files
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import before, difference
+from kubefort_agent.core.resources.starts import forget_start
+from kubefort_agent.core.resources.undo import ReloadLogind, Undo
+from kubefort_agent.system import logind
+from kubefort_agent.system.host import Host
+
+PATH = Path("/etc/systemd/logind.conf.d/zz-kubefort.conf")
+KUBELETS = PATH.with_name("99-kubelet.conf")
+"""The kubelet writes this file if the limit is too low. That is not enough: the drop-in of unattended-upgrades sorts
+after it and sets 30 s, and the kubelet then gives up on graceful shutdown (kubernetes#102818)."""
+
+
+@dataclass(frozen=True)
+class ShutdownDelay(Resource):
+    """Raises logind's InhibitDelayMaxSec to `seconds`. A higher limit that the owner has set is kept."""
+
+    seconds: int
+    check_interval_s = 60.0
+
+    @property
+    def key(self) -> str:
+        return "shutdown delay"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (PATH,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return difference(host.path(PATH), PATH, self._content(host), 0o644)
+
+    async def apply(self, host: Host) -> None:
+        if logind.inhibit_delay(host.root) < self.seconds:  # the kubelet reads the limit only at startup
+            forget_start(host, "kubelet.service")
+        files.write(host.path(PATH), self._content(host), 0o644)
+        await logind.reload()
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (before(host, KUBELETS), before(host, PATH), ReloadLogind())
+
+    def _content(self, host: Host) -> bytes:
+        enough = logind.inhibit_delay(host.root, without=host.path(PATH)) >= self.seconds
+        setting = "" if enough else f"InhibitDelayMaxSec={self.seconds}\n"
+        return f"# Written by kubefort-agent, for the kubelet's graceful node shutdown.\n[Login]\n{setting}".encode()

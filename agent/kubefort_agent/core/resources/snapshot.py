@@ -1,0 +1,87 @@
+"""An encrypted etcd snapshot, stored on this host in case the coordinator loses its copy."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model.spec import Artifact
+from kubefort.system import files
+from kubefort.system.files import sha256
+from kubefort.system.paths import ARTIFACTS, SNAPSHOTS
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.undo import Undo
+from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.system import Host
+from kubefort_agent.system.fingerprint import fingerprint
+
+RETRY_INTERVAL_S = 3600.0
+RESERVED_BYTES = 1 << 30
+"""Bytes to keep free, because etcd exits if it cannot write."""
+
+
+@dataclass(frozen=True)
+class Snapshot(Resource):
+    """A file in SNAPSHOTS. Older snapshots are removed after the newest has arrived.
+
+    If the coordinator does not have the snapshot (it was lost with the previous leader), that does not block
+    convergence. The download is retried after RETRY_INTERVAL_S.
+    """
+
+    artifact: Artifact
+    check_interval_s: ClassVar[float] = 60.0
+    late = True
+
+    @property
+    def key(self) -> str:
+        return f"snapshot {self.artifact.name}"
+
+    @property
+    def path(self) -> Path:
+        return SNAPSHOTS / self.artifact.name
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (self.path,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        retry_at = host.check_cache.get(f"{self.key} is lost")
+        if isinstance(retry_at, float) and time.monotonic() < retry_at:
+            return ()
+        token = (fingerprint(host.path(self.path)), self.artifact.sha256)
+        return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
+
+    async def _check(self, local: Path) -> tuple[str, ...]:
+        if not local.exists():
+            return (f"{self.path}: is missing",)
+        matches = await asyncio.to_thread(sha256, local) == self.artifact.sha256
+        return () if matches else (f"{self.path}: is corrupt",)
+
+    async def apply(self, host: Host) -> None:
+        directory = host.path(SNAPSHOTS)
+        files.make_directory(directory, 0o700)
+        free = shutil.disk_usage(directory).free
+        if free < self.artifact.size + RESERVED_BYTES:
+            raise KubefortError(
+                f"cannot store the etcd snapshot: {SNAPSHOTS} has {free >> 20} MiB free "
+                f"(requires {(self.artifact.size + RESERVED_BYTES) >> 20} MiB)",
+                f"free up disk space (see `df -h {SNAPSHOTS}`); the agent retries automatically",
+            )
+        try:
+            os.replace(await host.source.artifact(self.artifact), host.path(self.path))
+        except Refused:
+            host.check_cache[f"{self.key} is lost"] = time.monotonic() + RETRY_INTERVAL_S
+            return
+        host.path(self.path).chmod(0o600)
+        files.sync_directory(directory)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        stored = RestoreFile(str(self.path), created=(str(SNAPSHOTS),))
+        return stored, RestoreFile(str(ARTIFACTS / self.artifact.sha256))

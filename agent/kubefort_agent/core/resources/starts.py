@@ -1,0 +1,44 @@
+"""Record the configuration digest that each unit last started with, so that no restart is lost or repeated."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterable
+from pathlib import Path
+
+from kubefort.system import files
+
+from kubefort_agent.system import Host
+
+RECORDS = Path("/var/lib/kubefort/units")
+RESTART_DUE = RECORDS / "containerd.restart"
+"""Exists from before containerd's configuration or binary changes until it has restarted, so no restart is lost."""
+
+
+def started_with(host: Host, unit: str) -> str:
+    """Return the digest that was recorded when the agent last started the unit, or "" if there is none."""
+    try:
+        return host.path(RECORDS / unit).read_text(errors="replace")
+    except FileNotFoundError:
+        return ""
+
+
+def record_start(host: Host, unit: str, digest: str) -> None:
+    files.write(host.path(RECORDS / unit), digest, 0o644)
+
+
+def forget_start(host: Host, unit: str) -> None:
+    """Delete the recorded digest, so that the next apply restarts the unit."""
+    record = host.path(RECORDS / unit)
+    if record.exists():
+        files.remove(record)
+
+
+def digest_of(host: Host, paths: Iterable[Path]) -> str:
+    """Return the hexadecimal SHA-256 of the files' contents. Missing files count as empty."""
+    digest = hashlib.sha256()
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError):
+            digest.update(host.path(path).read_bytes())
+    return digest.hexdigest()

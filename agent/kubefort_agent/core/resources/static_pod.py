@@ -1,0 +1,114 @@
+"""A static pod: a manifest in kubelet's manifest directory."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+from kubefort.disks import etcd_would_found
+from kubefort.model import reasons
+from kubefort.system import files
+from kubefort.system.paths import MANIFESTS
+
+from kubefort_agent.core.resources import static_pod_control
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import difference, text_difference
+from kubefort_agent.core.resources.kubeadm_pod import essence
+from kubefort_agent.core.resources.starts import digest_of, record_start, started_with
+from kubefort_agent.core.resources.undo import StopStaticPod, Undo
+from kubefort_agent.system import Host
+
+
+@dataclass(frozen=True)
+class StaticPod(Resource):
+    """A static pod. STAMP in the manifest becomes the digest of the `read_at_start` files, so changes restart the pod.
+
+    Attributes:
+        ports: The ports that the pod listens on. The pod has stopped only when they are free.
+        data: A command-line argument. If set, the pod has stopped only when no process called `name` has it.
+        adopts: Keep an equivalent kubeadm manifest, and its running pod, until either manifest changes.
+    """
+
+    name: str
+    manifest: bytes
+    read_at_start: tuple[Path, ...] = ()
+    ports: tuple[int, ...] = ()
+    data: str = ""
+    replaces: tuple[str, ...] = ()
+    adopts: bool = False
+
+    STAMP: ClassVar[str] = "sha256-of-what-is-read-at-start"
+
+    @property
+    def key(self) -> str:
+        return f"static-pod {self.name}"
+
+    @property
+    def path(self) -> Path:
+        return MANIFESTS / f"{self.name}.yaml"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (self.path,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        manifest = self._stamped(host)
+        if existing := self._existing_manifest(host):
+            if essence(existing) == essence(manifest):
+                return (f"{self.path}: matches Kubefort's manifest and will be kept",)
+            summary = f"{self.path}: differs from Kubefort's manifest, so the pod will be restarted"
+            return (summary, *text_difference(self.path, essence(existing), essence(manifest)))
+        if self.adopts and started_with(host, self.path.name) == self._adoption_digest(host):
+            founds = self.name == "etcd" and etcd_would_found(host.root)
+            return (f"{self.path}: would found a new cluster",) if founds else ()
+        found = difference(host.path(self.path), self.path, manifest, 0o600)
+        if not found and static_pod_control.is_blocked(host, self.name, self.data):
+            return (f"{self.path}: the kubelet has not started this pod, so the kubelet will be restarted",)
+        return found
+
+    def diff_reason(self, host: Host) -> str:
+        existing = self._existing_manifest(host)
+        restarts = existing and essence(existing) != essence(self._stamped(host))
+        return reasons.POD_WILL_RESTART if restarts else reasons.OUT_OF_SYNC
+
+    def _existing_manifest(self, host: Host) -> bytes:
+        """Return the manifest that predates adoption, or b"" once it has been kept or replaced."""
+        place = host.path(self.path)
+        return place.read_bytes() if self.adopts and place.exists() and not started_with(host, place.name) else b""
+
+    def _adoption_digest(self, host: Host) -> str:
+        return f"{hashlib.sha256(self._stamped(host)).hexdigest()} {digest_of(host, [self.path])}"
+
+    async def apply(self, host: Host) -> None:
+        """Stop the old pod before writing a new manifest. Restoring an unchanged manifest does not wait.
+
+        Anything that responds on the ports afterwards is then the new pod. The API server is no help with this, because
+        kubelet may report the change up to a minute later.
+        """
+        manifest = self._stamped(host)
+        if (existing := self._existing_manifest(host)) and essence(existing) == essence(manifest):
+            record_start(host, self.path.name, self._adoption_digest(host))
+            return
+        if static_pod_control.is_blocked(host, self.name, self.data) and host.path(self.path).read_bytes() == manifest:
+            await host.systemd.restart("kubelet.service")
+            return
+        digest = hashlib.sha256(manifest).hexdigest()
+        if started_with(host, self.path.name) != digest:
+            await self.stop(host)
+            record_start(host, self.path.name, digest)
+        files.write(host.path(self.path), manifest, 0o600)
+
+    async def stop(self, host: Host) -> None:
+        """Stop the pod. The start record is removed last, so that a failed or interrupted stop is retried."""
+        if host.path(self.path).exists() or started_with(host, self.path.name):
+            await StopStaticPod(self.name, self.ports, self.data).run(host)
+
+    def _stamped(self, host: Host) -> bytes:
+        if not self.read_at_start:
+            return self.manifest
+        return self.manifest.replace(self.STAMP.encode(), digest_of(host, self.read_at_start).encode())
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (StopStaticPod(self.name, self.ports, self.data),)

@@ -1,0 +1,42 @@
+"""Keep swap disabled."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.undo import SwapOn, Undo, UnmaskUnit
+from kubefort_agent.system import Host, swap
+
+FSTAB = Path("/etc/fstab")
+
+
+@dataclass(frozen=True)
+class NoSwap(Resource):
+    """Disables swap now and at boot, by commenting out fstab entries and masking systemd swap units."""
+
+    @property
+    def key(self) -> str:
+        return "swap"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (FSTAB,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        lines = [f"swap {area}: is in use, expected off" for area in swap.areas(host.root)]
+        unwanted = swap.fstab_lines(host.path(FSTAB))
+        lines += [f"{FSTAB}: - {line.encode(errors='replace').decode()}" for line in unwanted]
+        return tuple(lines)
+
+    async def apply(self, host: Host) -> None:
+        await swap.off(host.root, host.systemd)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        states = {unit: await host.systemd.show(unit) for unit in await swap.units(host.root, host.systemd)}
+        enabled = tuple(unit for unit, state in states.items() if state.file == "enabled")
+        # A unit without a file is only systemd's name for an area that is in use, and cannot be started.
+        active = tuple(unit for unit, state in states.items() if state.running and state.file and not state.masked)
+        unmask = (UnmaskUnit(unit) for unit, state in states.items() if not state.masked)
+        return (*unmask, SwapOn(tuple(swap.areas(host.root)), enabled, active))

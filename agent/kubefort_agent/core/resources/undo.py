@@ -1,0 +1,411 @@
+"""Undo steps: small documents that are saved to disk before a resource is first applied.
+
+Each `run` restores the previous state and is safe to repeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+from pathlib import Path
+from typing import Union
+
+from kubefort.config import kubectl
+from kubefort.disks import Disks
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.firewall import firewalls, rules
+from kubefort.model import vip_services
+from kubefort.model.document import decode
+from kubefort.model.spec import NodeSpec
+from kubefort.model.vip import SOCKET_PATH, VipRequest
+from kubefort.system import files, log
+from kubefort.system.paths import COORDINATOR, DATABASE, LOCAL_OPERATOR, OPERATOR_CONFIG, SPEC
+from kubefort.system.process import CommandFailed, run
+
+from kubefort_agent.core.resources import cleanup, containerd_data, static_pod_control
+from kubefort_agent.core.resources.starts import RESTART_DUE, forget_start
+from kubefort_agent.core.resources.undo_files import (
+    RemoveDirectory,
+    RemoveLine,
+    RemoveLinks,
+    RestoreFile,
+    RestoreLink,
+    RestoreLogin,
+    RevertEdits,
+    Step,
+)
+from kubefort_agent.system import Host, kernel, logind, swap
+from kubefort_agent.system.network import firewall, redirect
+from kubefort_agent.system.runtimes import docker, installations
+from kubefort_agent.system.runtimes.containerd_config import UNIT
+from kubefort_agent.system.systemd import RUNNING
+from kubefort_agent.vip.announce import Announcements, Owner
+from kubefort_agent.vip.client import ask, status
+from kubefort_agent.vip.services.announcer import left_over
+from kubefort_agent.vip.services.rules import TABLE as SERVICES_TABLE
+
+
+class RestoreSysctl(Step, frozen=True):
+    name: str
+    value: str
+
+    async def run(self, host: Host) -> None:
+        with contextlib.suppress(OSError):
+            kernel.write_sysctl(self.name, self.value, host.root)
+
+
+class RemoveUnit(Step, frozen=True):
+    """Stops, disables and removes a unit that the agent wrote.
+
+    Attributes:
+        enabled: Whether a unit of the same name was enabled before.
+        original: The unit file that the agent replaced, if any.
+    """
+
+    name: str
+    enabled: bool = False
+    original: RestoreFile | None = None
+
+    async def run(self, host: Host) -> None:
+        path = host.path(f"/etc/systemd/system/{self.name}")
+        if path.exists():
+            await host.systemd.stop(self.name)
+            await host.systemd.disable(self.name)
+        await (self.original or RestoreFile(f"/etc/systemd/system/{self.name}")).run(host)
+        await host.systemd.reload()
+        if self.enabled and (await host.systemd.show(self.name)).exists:
+            await host.systemd.enable(self.name)
+        forget_start(host, self.name)
+
+
+class RestoreUnit(Step, frozen=True):
+    """Disables and stops a unit from another package, unless it was enabled or running before."""
+
+    name: str
+    enabled: bool
+    running: bool
+
+    async def run(self, host: Host) -> None:
+        if not self.enabled:
+            await host.systemd.disable(self.name)
+        if not self.running:
+            await host.systemd.stop(self.name)
+        forget_start(host, self.name)
+
+
+class RemoveContainerdUnit(Step, frozen=True):
+    """Removes the unit of the bundle's containerd.
+
+    If the host has its own containerd, that one's unit is left `enabled` and `running`. The daemon is then not stopped
+    here, because Docker would stop with it. WipeCluster or ContainerdConfig restarts it with the host's binary.
+    """
+
+    original: RestoreFile | RestoreLink
+    enabled: bool
+    running: bool
+
+    async def run(self, host: Host) -> None:
+        name, own = Path(self.original.path).name, installations.own_binary("containerd") is not None
+        if own and self.running:
+            files.write(host.path(RESTART_DUE), b"")
+        if host.path(self.original.path).is_file():
+            if not (own and self.running):
+                await containerd_data.mark_namespaces(host)
+                await host.systemd.stop(name)
+            await host.systemd.disable(name)
+        await self.original.run(host)
+        await host.systemd.reload()
+        if not installations.has_unit_file(name, host.root):
+            await host.systemd.stop(name)
+        elif self.enabled:
+            await host.systemd.enable(name)
+        forget_start(host, name)
+
+
+class RemoveContainerdData(Step, frozen=True):
+    """Removes what the bundle's containerd stored. See kubefort_agent.core.resources.containerd_data.remove."""
+
+    emptied: tuple[str, ...]
+    created: tuple[str, ...]
+
+    async def run(self, host: Host) -> None:
+        await containerd_data.remove(host, self.emptied, self.created)
+
+
+class RemoveCniPlugin(Step, frozen=True):
+    """Removes a CNI plugin if its SHA-256 is listed in the file `record`, and so nothing else has replaced it."""
+
+    path: str
+    record: str
+
+    async def run(self, host: Host) -> None:
+        path, record = host.path(self.path), host.path(self.record)
+        if record.exists() and path.is_file() and files.sha256(path) in record.read_text().split():
+            files.remove(path)
+
+
+class RemoveCoordinator(Step, frozen=True):
+    """Stops a coordinator replica and removes its keys and state, unless it is now the only one and has the database.
+
+    The keys and snapshots of earlier clusters (retired-*) stay: no other coordinator has them.
+    """
+
+    unit: str
+
+    async def run(self, host: Host) -> None:
+        if not host.path(DATABASE).exists():
+            await host.systemd.stop(self.unit)
+        if not host.path(DATABASE).exists():
+            Disks(host.root).forget("coordinator")
+            _remove_shared_credentials(host)
+            for entry in host.path(COORDINATOR).glob("*"):
+                if not entry.name.startswith("retired-"):
+                    with contextlib.suppress(OSError):
+                        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            with contextlib.suppress(OSError):
+                host.path(COORDINATOR).rmdir()
+
+
+def _remove_shared_credentials(host: Host) -> None:
+    """Remove kfctl's copy of the key that root has on all coordinators, unless this host stays a member."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        if json.loads(host.path(SPEC).read_bytes())["stage"] == "node":
+            return
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        shared = host.path(COORDINATOR / LOCAL_OPERATOR / "tls.key").read_text()
+        if json.loads(host.path(OPERATOR_CONFIG).read_bytes())["identity"]["key"] == shared:
+            files.remove(host.path(OPERATOR_CONFIG))
+
+
+class ReloadSystemd(Step, frozen=True):
+    async def run(self, host: Host) -> None:
+        await host.systemd.reload()
+
+
+class ReloadLogind(Step, frozen=True):
+    async def run(self, host: Host) -> None:
+        await logind.reload()
+
+
+class UnmaskUnit(Step, frozen=True):
+    """Unmasks a unit that the agent masked."""
+
+    name: str
+
+    async def run(self, host: Host) -> None:
+        await host.systemd.unmask(self.name)
+
+
+class RemoveImage(Step, frozen=True):
+    """Removes an image that the agent imported, and its archive."""
+
+    ref: str
+    archive: str = ""
+
+    async def run(self, host: Host) -> None:
+        if self.archive:
+            host.path(self.archive).unlink(missing_ok=True)
+        try:
+            await host.containerd.remove_image(self.ref)
+        except CommandFailed as error:
+            # 127: containerd was uninstalled, along with its images. The bundle's containerd may never have started.
+            bundled = "containerd" not in installations.installed(host.root).own
+            if error.code != 127 and not (bundled and (await host.systemd.show(UNIT)).active != "active"):
+                raise
+
+
+class RemoveRoute(Step, frozen=True):
+    """Removes Kubefort's routes within `destination`."""
+
+    destination: str
+
+    async def run(self, host: Host) -> None:
+        host.routes.remove(self.destination)
+
+
+class RemoveMasquerade(Step, frozen=True):
+    async def run(self, host: Host) -> None:
+        await firewall.remove()
+
+
+class RemovePeerRedirect(Step, frozen=True):
+    async def run(self, host: Host) -> None:
+        await redirect.remove()
+
+
+class ClosePorts(Step, frozen=True):
+    """Removes Kubefort's firewall rules. A coordinator that still serves other hosts from here keeps its ports."""
+
+    async def run(self, host: Host) -> None:
+        stored = host.path(SPEC)
+        spec = decode(stored.read_bytes(), NodeSpec, str(SPEC)) if stored.exists() else None
+        has_others = spec is not None and (spec.peers or host.route_file.routes.keys() - spec.node.pod_cidrs)
+        if spec is not None and has_others and host.path(DATABASE).exists():
+            await firewalls.apply(rules.for_coordinator(spec.node.address), host.root)
+        else:
+            await firewalls.remove(rules.COORDINATOR, host.root)
+        await firewalls.remove(rules.HOST, host.root)
+
+
+class ReloadUnit(Step, frozen=True):
+    """Makes a service of the host read its configuration again, if it is running."""
+
+    name: str
+
+    async def run(self, host: Host) -> None:
+        if host.path(RUNNING / f"invocation:{self.name}").is_symlink():
+            await run("systemctl", "reload", self.name, check=False)
+
+
+class SwapOn(Step, frozen=True):
+    """Restores the swap entries in fstab and the swap areas that were in use.
+
+    `enabled` and `active` list the swap units that were in those states.
+    """
+
+    areas: tuple[str, ...]
+    enabled: tuple[str, ...] = ()
+    active: tuple[str, ...] = ()
+
+    async def run(self, host: Host) -> None:
+        await swap.restore(host.root, host.systemd, self.areas, self.enabled, self.active)
+
+
+class StopStaticPod(Step, frozen=True):
+    """Removes a static pod's manifest and waits for the pod to stop. See StaticPod for `ports` and `data`."""
+
+    name: str
+    ports: tuple[int, ...] = ()
+    data: str = ""
+
+    async def run(self, host: Host) -> None:
+        await static_pod_control.stop(host, self.name, self.ports, self.data)
+        forget_start(host, f"{self.name}.yaml")
+
+
+class RemoveContainer(Step, frozen=True):
+    """Removes a Docker container."""
+
+    name: str
+
+    async def run(self, host: Host) -> None:
+        if await _docker_exists(host):
+            await docker.remove(self.name)
+
+
+class RemoveContainerdContainer(Step, frozen=True):
+    """Removes a container that the agent ran in containerd."""
+
+    name: str
+
+    async def run(self, host: Host) -> None:
+        await host.containerd.remove_container(self.name)
+
+
+class RemoveDockerImage(Step, frozen=True):
+    """Removes an image from Docker, and the file that records its import."""
+
+    ref: str
+
+    async def run(self, host: Host) -> None:
+        if await _docker_exists(host):
+            await docker.remove_image(self.ref)
+        record = host.path(docker.RECORDS / self.ref.replace("/", "_"))
+        if record.parent.is_dir():
+            files.remove(record)
+
+
+async def _docker_exists(host: Host) -> bool:
+    """Return whether Docker is installed. If it is not, there is nothing to remove."""
+    return (await host.systemd.show("docker.service")).exists
+
+
+class RemoveKubectlEntries(Step, frozen=True):
+    """Removes the cluster from the users' kubeconfigs."""
+
+    async def run(self, host: Host) -> None:
+        await edit_kubectl_entries(host, "remove")
+        shutil.rmtree(host.path(kubectl.DIRECTORY), ignore_errors=True)
+
+
+async def edit_kubectl_entries(host: Host, action: kubectl.Action) -> None:
+    """Change the cluster's entry in each user's kubeconfig. A user's broken file must not hold up the host."""
+    directory = host.path(kubectl.DIRECTORY)
+    for user in kubectl.users(directory):
+        try:
+            await kubectl.edit(directory, user, action)
+        except KubefortError as error:
+            log.get("undo").warning("skipping a kubeconfig", user=user, error=error.message)
+
+
+class LeaveVipGroup(Step, frozen=True):
+    """Makes a kubefort-vip that keeps running for Service addresses give up the virtual IP.
+
+    It does not do so merely because its configuration file is gone, which may be an accident.
+    """
+
+    async def run(self, host: Host) -> None:
+        try:
+            await ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
+        except Unavailable:  # It has stopped. If it was killed, its BGP announcement is still there.
+            from kubefort_agent.vip.anycast import clean  # imported lazily to save memory
+
+            await asyncio.to_thread(clean, host.path(SOCKET_PATH.parent))
+
+
+class WithdrawServiceAddresses(Step, frozen=True):
+    """Withdraws the Service addresses of BGP pools that a killed kubefort-vip left. A running one does so itself."""
+
+    async def run(self, host: Host) -> None:
+        with contextlib.suppress(TimeoutError):
+            if left_over() and not await status(host.path(vip_services.SOCKET_PATH)):
+                Announcements(Owner.SERVICES).write({})
+                for family in ("ip", "ip6"):
+                    await run("nft", "delete", "table", family, SERVICES_TABLE, check=False)
+
+
+class WipeCluster(Step, frozen=True):
+    """Removes what kubelet, etcd and pods leave: devices, chains, and directories that were unused before the join."""
+
+    directories: tuple[str, ...]
+
+    async def run(self, host: Host) -> None:
+        await cleanup.wipe(host, self.directories)
+
+
+Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
+    RestoreFile,
+    RestoreLink,
+    RestoreLogin,
+    RevertEdits,
+    RemoveLinks,
+    RemoveDirectory,
+    RemoveLine,
+    RestoreSysctl,
+    RemoveUnit,
+    RestoreUnit,
+    RemoveContainerdUnit,
+    RemoveContainerdData,
+    RemoveCniPlugin,
+    RemoveCoordinator,
+    ReloadSystemd,
+    ReloadLogind,
+    UnmaskUnit,
+    RemoveImage,
+    RemoveContainerdContainer,
+    RemoveRoute,
+    RemoveMasquerade,
+    RemovePeerRedirect,
+    ClosePorts,
+    ReloadUnit,
+    SwapOn,
+    StopStaticPod,
+    RemoveContainer,
+    RemoveDockerImage,
+    RemoveKubectlEntries,
+    LeaveVipGroup,
+    WithdrawServiceAddresses,
+    WipeCluster,
+]

@@ -1,0 +1,50 @@
+"""Run mode docker: Docker runs the static pod's image, and restarts it; no kubelet is needed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kubefort.model.log import LogQuery
+
+from kubefort_agent.core.components import SCORE, UNPRIVILEGED_ID, Component, Context
+from kubefort_agent.core.resources import Container, DockerImage, Resource, Unit
+from kubefort_agent.system.log_lines import Log
+from kubefort_agent.system.runtimes import docker
+
+
+def name(component: str) -> str:
+    """Return the container's name, prefixed to avoid conflicts with other containers."""
+    return f"kubefort-{component}"
+
+
+def key(component: str) -> str:
+    return Container(name(component), "", ()).key
+
+
+def log(component: str, query: LogQuery, root: Path) -> Log:
+    return docker.log(name(component), query)
+
+
+async def restarts(component: str, root: Path) -> int:
+    return await docker.restarts(name(component))
+
+
+def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
+    """Return Docker's service, the image and the container, in this order."""
+    return (
+        Unit("docker.service", "", late=True),
+        DockerImage(context.artifact("image", component.name)),
+        Container(
+            name=name(component.name),
+            image=component.image,
+            command=component.command,
+            environment=component.environment,
+            mounts=tuple((each.host_path, each.mount_path, each.read_only) for each in component.mounts),
+            read_at_start=component.read_at_start,
+            user="" if component.privileged else str(UNPRIVILEGED_ID),
+            score=None if context.facts.oom_restricted else SCORE,
+            capabilities=("NET_ADMIN", "NET_RAW") if component.filters_packets else (),
+            replaces=replaces,
+            restarted=component.restarted,
+        ),
+    )

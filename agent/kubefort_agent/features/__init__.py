@@ -1,0 +1,1 @@
+"""What the agent does beyond its core. Each directory is one feature."""

@@ -1,0 +1,1 @@
+"""Inspect a kubeadm host before Kubefort takes it over."""

@@ -1,0 +1,76 @@
+"""Find out how kubeadm's kubelet runs, and what of that would still apply under Kubefort's unit.
+
+Adoption replaces kubelet.service, 10-kubeadm.conf, kubeadm-flags.env and config.yaml. All other drop-ins stay.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import KubeletFiles
+
+from kubefort_agent.core.components import kubelet
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.system import facts, processes, unit_files
+from kubefort_agent.system.kubelet import manifests
+from kubefort_agent.system.overrides import kubelet_files, kubelet_process
+from kubefort_agent.system.unit_files import Line
+
+EXTRA = "KUBELET_EXTRA_ARGS"
+PLACEHOLDER = "--flags-of-kubefort"
+_OWN_FLAGS = {str(kubelet.FLAGS_FILE): f"KUBELET_KUBEADM_ARGS={PLACEHOLDER}"}
+
+
+@dataclass(frozen=True)
+class Service:
+    """The settings of kubelet.service, and the variables that they define."""
+
+    lines: tuple[Line, ...]
+    variables: dict[str, str]
+
+    @property
+    def command(self) -> list[str]:
+        return unit_files.command(self.lines, self.variables)
+
+    @property
+    def extra(self) -> list[str]:
+        return unit_files.split(self.variables.get(EXTRA, ""))
+
+
+def present(root: Path) -> Service:
+    """Return the service as it is on disk."""
+    lines = tuple(unit_files.lines(unit_files.texts(kubelet.UNIT, root)))
+    return Service(lines, unit_files.environment(lines, root))
+
+
+def planned(root: Path, spec: NodeSpec, *, drop_ins: bool = True) -> Service:
+    """Return Kubefort's service with the drop-ins that stay. One placeholder stands for kubeadm-flags.env."""
+    known = facts.HostFacts(
+        os_family=facts.os_family(facts.os_release(root)), cgroup_version=facts.cgroup_version(root)
+    )
+    staying = {
+        path: text
+        for path, text in unit_files.texts(kubelet.UNIT, root).items()
+        if drop_ins and os.path.basename(path) not in (kubelet.UNIT, kubelet.KUBEADM_DROP_IN.name)
+    }
+    lines = tuple(unit_files.lines({"": kubelet.unit(Context(spec, known)), **staying}))
+    return Service(lines, unit_files.environment(lines, root, _OWN_FLAGS))
+
+
+def files(root: Path, spec: NodeSpec) -> KubeletFiles:
+    """Return the settings of the running kubelet. Variables are left out: they can hold proxy passwords."""
+    arguments = kubelet_process(root)[1]
+    config, *drop_ins = (unit_files.read(root, path) if path else "" for path in kubelet_files(root, arguments))
+    lasting, pods = planned(root, spec).extra, {name: _static_pods(root, name) for name in manifests.own_pods(spec)}
+    return KubeletFiles(config, shlex.join(arguments), shlex.join(lasting), tuple(drop_ins), pods)
+
+
+def _static_pods(root: Path, name: str) -> tuple[str, ...]:
+    """Return the UIDs of the static pods that run this binary. The name of a pod's cgroup has its UID."""
+    cgroups = (unit_files.read(root, f"/proc/{pid}/cgroup") for pid in processes.masters(name, "", root))
+    return tuple(sorted({uid for each in cgroups for uid in re.findall(r"pod([0-9a-f]{32})\b", each)}))

@@ -1,0 +1,1 @@
+"""Announce addresses and pod subnets to routers, with BIRD."""

@@ -1,0 +1,232 @@
+"""BIRD 2 or 3, the distribution's binary, as the BGP speaker of a host. It announces the routes in ANNOUNCE_TABLE.
+
+It shares nothing with a routing daemon of the host's owner: it has its own unit, socket, port and kernel tables.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import zlib
+from collections.abc import Iterator
+
+from kubefort.config.bgp import setting_problems
+from kubefort.errors import InvalidInput
+from kubefort.model import bgp, host_files
+from kubefort.model.bgp import YIELDING, Bgp, BgpPeer, Preference
+from kubefort.model.spec import Node
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.resources import RequiredBinary, Resource, Unit
+from kubefort_agent.core.resources.host_files import Insert, Part
+from kubefort_agent.features.bgp.bird_config import BINARY, CONFIG, BirdConfig, Source
+from kubefort_agent.system.network.routes import PROTOCOL
+
+ACCEPT_TABLE = bgp.ANNOUNCE_TABLE + 1
+ACCEPT_RULES = (
+    f"priority 32764 table main suppress_prefixlength 0 protocol {PROTOCOL}",  # wg-quick has the same rule
+    f"priority 32765 table {ACCEPT_TABLE} protocol {PROTOCOL}",
+)
+"""Accepted routes come after the host's own routes, and before its default route. They are not in the main table,
+because there the idle BIRD that Debian's package starts would delete them."""
+
+# No one attribute ranks a route everywhere. The local preference does not leave an AS, and prepending is not possible
+# inside one. The origin survives both, but counts only between paths of the same length. Five more hops outweigh the
+# path to another rack in a five-stage fabric. 65535:0 is GRACEFUL_SHUTDOWN (RFC 8326).
+_RANKS = (
+    (Preference.LEAVING, 10, "bgp_local_pref = 0; bgp_origin = ORIGIN_INCOMPLETE; bgp_community.add((65535,0));"),
+    (Preference.REDUCED, 5, "bgp_local_pref = 50; bgp_origin = ORIGIN_EGP;"),
+    (YIELDING, 0, "bgp_origin = ORIGIN_EGP;"),
+)
+
+# The kernel reports changes at once; the scan only makes up for lost notifications. The preference keeps a peer's
+# route to the same prefix from hiding the host's own.
+_FAMILY = """
+protocol kernel announce{version} {{
+  kernel table {table};
+  learn;
+  scan time 10;
+  ipv{version} {{ import all; export none; preference 250; }};
+}}
+"""
+_STATIC = """
+protocol static {name}{version} {{
+  ipv{version};
+  route {network} blackhole;
+}}
+"""
+_ACCEPT = """
+ipv{version} table accepted{version};
+protocol pipe copy{version} {{
+  table master{version};
+  peer table accepted{version};
+  import none;
+  export where source = RTS_BGP;
+}}
+protocol kernel accept{version} {{
+  kernel table {table};
+  merge paths;
+  ipv{version} {{ table accepted{version}; import none; export all; }};
+}}
+"""
+_BFD = """
+protocol bfd {name} {{
+  accept {kinds};
+  interface "*" {{ interval {interval} ms; multiplier {multiplier}; }};
+  multihop {{ interval {interval} ms; multiplier {multiplier}; }};
+}}
+"""
+# A default route, also one in two halves, could cut the host off. So could a route from a multihop peer: BIRD does not
+# know the host's routes, and would make it an unreachable route.
+_IMPORT = "import where net.len >= 8; import limit 10000 action block;"
+
+# By default, BIRD waits for minutes after an error, and a router keeps the routes of a host that has gone silent.
+_PEER = """
+protocol bgp {name} {{
+  local port {port} as {local_as};
+  neighbor {address} as {remote_as};
+  {distance};
+  hold time 9;
+  connect delay time 1;
+  connect retry time 2;
+  error wait time 1, 2;
+  graceful restart off;
+  long lived graceful restart off;
+  ipv{version} {{
+    {imports}
+    next hop self;
+    export filter {{
+      if source != RTS_INHERIT && source != RTS_STATIC then reject;
+      bgp_origin = ORIGIN_IGP;
+{statements}
+      accept;
+    }};
+  }};
+"""
+
+# Real-time scheduling keeps BFD on time on a busy host. CPUSchedulingPolicy would fail the unit if the host denies it;
+# the weight counts then. BIRD parses packets from the network, so it sees no file but its configuration.
+_UNIT = f"""\
+[Unit]
+Description=BGP announcements with BIRD (Kubefort)
+After=network.target
+Before=kubefort-vip.service kubelet.service
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart={BINARY} -f -c {CONFIG} -s {bgp.CONTROL_SOCKET}
+ExecStartPost=-+chrt --all-tasks --rr --pid 40 $MAINPID
+{{rules}}Restart=always
+RestartSec=1
+TimeoutStopSec=5
+RuntimeDirectory={bgp.CONTROL_SOCKET.parent.name}
+RuntimeDirectoryMode=0700
+OOMScoreAdjust=-900
+CPUWeight=1000
+LimitRTTIME=5s
+
+CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW
+NoNewPrivileges=yes
+ProtectSystem=strict
+ProtectHome=yes
+TemporaryFileSystem=/etc:ro /run:ro /var:ro
+BindReadOnlyPaths={CONFIG.parent}
+PrivateDevices=yes
+ProtectKernelTunables=yes
+ProtectControlGroups=yes
+RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
+RestrictNamespaces=yes
+LockPersonality=yes
+SystemCallArchitectures=native
+SystemCallFilter=@system-service
+SystemCallErrorNumber=EPERM
+UMask=0077
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+
+def resources(context: Context) -> Iterator[Resource]:
+    """Yield BIRD's configuration and unit if the host has a peer. The passwords must have been fetched before."""
+    spec, settings = context.spec, context.spec.cluster.bgp
+    if settings is not None and (peers := settings.peers_of(spec.node)):
+        checked = () if {"bgp", "all"} & {name.lower() for name in spec.ignored_checks} else peers
+        yield RequiredBinary(BINARY, "bird2")
+        yield BirdConfig(CONFIG, tuple(configuration(settings, spec.node)), peers=checked)
+        yield Unit(bgp.UNIT, unit(settings), restart_on=context.restarted(bgp.COMPONENT))
+
+
+def unit(settings: Bgp) -> str:
+    """Return the text of the unit file."""
+    rules = (
+        f"{when}=-ip {family} rule {verb} {rule}\n"
+        for when, verb in (("ExecStartPre", "add"), ("ExecStopPost", "delete"))
+        for family in ("-4", "-6")
+        for rule in ACCEPT_RULES
+    )
+    return _UNIT.format(rules="".join(rules) if settings.accept_routes else "")
+
+
+def configuration(settings: Bgp, node: Node) -> Iterator[str | Part]:
+    """Yield the parts of bird.conf. Raises InvalidInput for an invalid setting, which could add directives."""
+    for problem in setting_problems(settings):
+        raise InvalidInput(f"cannot configure BIRD: {problem}")
+    peers = settings.peers_of(node)
+    yield "# Written by Kubefort from `bgp` in cluster.yaml.\n"
+    yield "log stderr { info, remote, warning, error, auth, fatal, bug };\n"
+    yield f"router id {router_id(node)};\n\nprotocol device {{}}\n"
+    for version in sorted({ipaddress.ip_address(peer.address).version for peer in peers}):
+        yield _FAMILY.format(version=version, table=bgp.ANNOUNCE_TABLE)
+        for network in map(ipaddress.ip_network, node.pod_cidrs if settings.announce_pod_ranges else ()):
+            if network.version == version:
+                yield _STATIC.format(name="pods", version=version, network=network)
+        if settings.announce_host_addresses and (own := node.address_towards("::" if version == 6 else "0.0.0.0/0")):
+            yield _STATIC.format(name="host", version=version, network=ipaddress.ip_network(own))
+        if settings.accept_routes:
+            yield _ACCEPT.format(version=version, table=ACCEPT_TABLE)
+    if kinds := {"multihop" if peer.multihop else "direct" for peer in peers if peer.bfd}:
+        yield _BFD.format(
+            name=bgp.BFD_PROTOCOL,
+            kinds=kinds.pop() if len(kinds) == 1 else "",  # the port of the other kind stays free
+            interval=settings.bfd.interval_ms,
+            multiplier=settings.bfd.multiplier,
+        )
+    for peer in peers:
+        yield from _session(settings, peer, node)
+
+
+def router_id(node: Node) -> ipaddress.IPv4Address:
+    """Return the host's IPv4 address, or else a number derived from its name. It must not be 0 (RFC 6286)."""
+    return ipaddress.IPv4Address(node.address_towards("0.0.0.0/0") or zlib.crc32(node.name.encode()) or 1)
+
+
+def _session(settings: Bgp, peer: BgpPeer, node: Node) -> Iterator[str | Part]:
+    address = ipaddress.ip_address(peer.address)
+    local_as = peer.local_as or settings.local_as
+    yield _PEER.format(
+        name=peer.protocol,
+        port=bgp.LISTEN_PORT,
+        local_as=local_as,
+        address=address,
+        remote_as=peer.remote_as,
+        distance=f"multihop {peer.multihop}" if peer.multihop else "direct",
+        version=address.version,
+        imports=_IMPORT if settings.accept_routes and not peer.multihop else "import none;",
+        statements="\n".join(f"      {line}" for line in _attributes(settings, local_as, peer.remote_as)),
+    )
+    yield Source(peer, node.address_towards(peer.address))
+    if peer.password_file:
+        yield from ('  password "', Insert(host_files.secret_name(peer.password_file), "bgp"), '";\n')
+    yield "}\n"
+
+
+def _attributes(settings: Bgp, local_as: int, remote_as: int) -> Iterator[str]:
+    for numbers in ([str(int(part)) for part in each.split(":")] for each in settings.communities):
+        yield f"{'bgp_community' if len(numbers) == 2 else 'bgp_large_community'}.add(({','.join(numbers)}));"
+    for metric, hops, statements in _RANKS:
+        yield f"if source = RTS_INHERIT && krt_metric = {int(metric)} then {{"
+        yield f"  {statements}"
+        if hops and local_as != remote_as:
+            yield "  " + " ".join([f"bgp_path.prepend({local_as});"] * hops)
+        yield "}"

@@ -1,0 +1,70 @@
+"""Check that a host has the BGP peers that it needs, and can run BIRD."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+
+from kubefort.config.bgp import host_problems
+from kubefort.model.bgp import BgpPeer, peers_of
+from kubefort.model.cluster import HostEntry
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+from kubefort.system.process import run
+
+from kubefort_agent.features.bgp import routing_daemons, source_address
+from kubefort_agent.features.bgp.bird_config import BINARY, own_processes
+from kubefort_agent.system import Host
+from kubefort_agent.system.packages import install_command
+
+OLDEST = (2, 0, 8)
+"""The first version that can leave the port of multihop BFD alone."""
+
+
+async def can_run(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the host has the peers that it needs, and can use them."""
+    entry = HostEntry(spec.node.name, spec.node.role, labels=spec.node.labels)
+    hint = "join with a token from `kfctl token create --label KEY=VALUE`, or add a peer with `kfctl apply`"
+    checks = [Check("BGP", "error", str(each), hint) for each in host_problems(spec.cluster, entry)]
+    return [*checks, *await can_use(host, spec, peers_of(spec.cluster.bgp, spec.node))]
+
+
+async def can_use(host: Host, spec: NodeSpec, peers: Sequence[BgpPeer]) -> list[Check]:
+    """Check the binary, the way to `peers`, and that no routing daemon of the host's owner is in the way."""
+    if not peers:
+        return []
+    found = await routing_daemons.clashes(peers, own_processes(host), host.root)
+    command = install_command(host, "bird", debian="bird2")
+    if not os.access(host.path(BINARY), os.X_OK):
+        found.append((f"{BINARY} not found, but this host has a peer in `bgp.peers`", command))
+    else:
+        version = re.search(r"\d+(\.\d+)+", (await run(str(host.path(BINARY)), "--version", timeout=10)).stderr)
+        if version and tuple(map(int, version[0].split("."))) < OLDEST:
+            found.append((f"found BIRD {version[0]}, expected {'.'.join(map(str, OLDEST))} or newer", command))
+    return [*(Check("BGP", "error", *each) for each in found), *out_of_reach(spec, peers)]
+
+
+def out_of_reach(spec: NodeSpec, peers: Sequence[BgpPeer]) -> Iterator[Check]:
+    """Report the peers towards which the host has no address. For a peer in use, a link is down: that is a warning."""
+    in_use = peers_of(spec.cluster.bgp, spec.node) if spec.reaches("prepared") else ()
+    for peer in peers:
+        if source_address.source(peer, ""):
+            continue
+        if peer.multihop:  # the route may come with another link
+            hint = f"add a route, and check it with `ip route get {peer.address}`"
+            yield Check("BGP-Route", "warning", f"this host has no route to its BGP peer {peer.address}", hint)
+            continue
+        routed = source_address.by_route(peer.address)
+        way = f"a route leads to it from {routed}" if routed else "no route leads to it"
+        is_old = any(each.protocol == peer.protocol and not each.multihop for each in in_use)
+        yield Check(
+            "BGP-Multihop",
+            "warning" if is_old else "error",
+            f"the BGP peer {peer.address} has no `multihop`, but is in no subnet of this host; {way}",
+            "for a peer behind a router, set `multihop` in `bgp.peers` to the number of hops, such as 2; "
+            "otherwise bring up the link to the peer, or correct its address",
+        )
+
+
+CHECKS = {"BGP": can_run}

@@ -1,0 +1,210 @@
+"""Poll BIRD, name the cause of each session that is down, and include the result in the NodeStatus."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Literal
+
+from kubefort.errors import KubefortError
+from kubefort.model import bgp, host_files
+from kubefort.model.bgp import BgpPeer, Preference
+from kubefort.model.health import BUSY_GRACE_S
+from kubefort.model.spec import Node, NodeSpec
+from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, host_route
+from kubefort.system.retry import within
+from msgspec.structs import replace
+
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.resources.host_files import Insert
+from kubefort_agent.features.bgp import bird_socket, source_address
+from kubefort_agent.features.bgp.silent_peer import UNREACHABLE, Cause, SilentPeer
+from kubefort_agent.system import Host
+
+INTERVAL_S = 1.0
+TIMEOUT_S = 3.0
+SETTLE_S = 3.0
+"""BIRD repairs a session that was reset within this time, and an attempt to connect ends within it."""
+START_S = 15.0
+"""How long BGP or BFD may take to come up before that is a fault, even without a known cause."""
+MEMORY_S = 60.0
+"""How long a notification outweighs a closed connection, and the longest that announcements are not read again."""
+
+_NOTIFIED = (BgpFailure.LOCAL_AS, BgpFailure.PEER_AS, BgpFailure.SHUT_DOWN)
+_EVIDENCE = {
+    BgpFailure.UNREACHABLE: UNREACHABLE.evidence,
+    BgpFailure.REJECTED: "the peer closes or rejects each connection",
+}
+
+
+class _Session:
+    """What is known about one session with one configuration. Times are monotonic, except `since`."""
+
+    def __init__(self, peer: BgpPeer, own: str, investigate: Callable[[str], SilentPeer | None]) -> None:
+        self._peer, self._own, self._investigate, self._source = peer, own, investigate, ""
+        self._phase: bird_socket.Phase | None = None
+        self._phase_at = self._changed_at = self._cause_at = self._bfd_at = self._since = 0.0
+        self._cause: Cause | None = None
+        self._silent: SilentPeer | None = None
+
+    def close(self) -> None:
+        if self._silent is not None:
+            self._silent.close()
+            self._silent = None
+
+    def observe(self, seen: bird_socket.Session, now: float, *, bfd_up: bool) -> BgpSession:
+        up = seen.phase == "established"
+        if self._phase is None or up != (self._phase == "established"):
+            self._changed_at, self._bfd_at, self._since, self._cause = now, now, time.time(), None
+        source = seen.source if up else source_address.source(self._peer, self._own) or self._source
+        if (seen.phase, source) != (self._phase, self._source):
+            self._phase, self._source, self._phase_at = seen.phase, source, now
+            self.close()
+        if not up and (found := self._find_cause(seen, now)) and not self._is_outweighed(found, now):
+            self._cause, self._cause_at = found, now
+        if bfd_up:
+            self._bfd_at = now
+        cause = self._cause if now - self._changed_at >= SETTLE_S else None
+        if not up and cause is None and now - self._changed_at >= START_S:
+            cause = Cause(BgpFailure.OTHER, "the session does not come up, and BIRD reports no error")
+        starting = (up or cause is None) and now - self._bfd_at < START_S
+        bfd: Literal["starting", "up", "down"] = "up" if bfd_up else "starting" if starting else "down"
+        return BgpSession(
+            seen.peer,
+            "established" if up else "down" if cause else "connecting",
+            seen.local_as,
+            seen.peer_as,
+            failure=cause.failure if cause else None,
+            evidence=cause.evidence if cause else "",
+            bfd=bfd if self._peer.bfd else "",
+            since=self._since,
+            exported=seen.exported,
+            source=source,
+        )
+
+    def _find_cause(self, seen: bird_socket.Session, now: float) -> Cause | None:
+        """Return what the current attempt shows. BIRD keeps its last error while the next attempt hangs."""
+        stuck = now - self._phase_at >= SETTLE_S
+        if seen.phase == "connecting":
+            if stuck and self._silent is None:
+                self._silent = self._investigate(self._source)
+            found = self._silent.cause if self._silent else None
+            gone = self._silent and not self._silent.is_up and found and found.failure == BgpFailure.NO_ANSWER
+            if seen.failure != BgpFailure.TIMED_OUT or (found and not gone):
+                return found
+        elif seen.phase == "idle" and stuck and seen.failure is None and not self._peer.multihop:
+            return Cause(BgpFailure.NOT_ADJACENT, "no interface that is up has a subnet with the peer's address")
+        if seen.failure is None:
+            return None
+        return Cause(seen.failure, _EVIDENCE.get(seen.failure, f'BIRD reports "{seen.error}"'))
+
+    def _is_outweighed(self, found: Cause, now: float) -> bool:
+        """A router may close connections after a notification. If both AS numbers are wrong, either side is first."""
+        known = self._cause.failure if self._cause and now - self._cause_at < MEMORY_S else None
+        return known in _NOTIFIED and found.failure != known and found.failure in (*_NOTIFIED, BgpFailure.REJECTED)
+
+
+class BgpWatch:
+    def __init__(
+        self,
+        report: Report,
+        spec: Callable[[], NodeSpec | None],
+        host: Host,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._report, self._spec, self._host, self._clock = report, spec, host, clock
+        self._socket = host.path(bgp.CONTROL_SOCKET)
+        self._status: BgpStatus | None = None
+        self._sessions: dict[object, _Session] = {}
+        self._routes: dict[str, Preference] = {}
+        self._routes_of: object = None
+        self._answered_at = 0.0
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            spec = self._spec()
+            peers = bgp.peers_of(spec.cluster.bgp, spec.node) if spec and spec.reaches("prepared") else ()
+            if spec is not None and peers:
+                await self.check(spec.node, peers, spec.cluster.vip.address if spec.cluster.vip else "")
+            elif self._status is not None:
+                self._keep({})
+                self._publish(None)
+            await asyncio.sleep(INTERVAL_S)
+
+    async def check(self, node: Node, peers: Sequence[BgpPeer], vip: str = "") -> None:
+        """Poll once. A BIRD that is slow keeps its last status for BUSY_GRACE_S.
+
+        The route to `vip` is listed first, because a status that is too large loses the ends of its lists.
+        """
+        if (last := self._status) is None:
+            self._answered_at = self._clock()
+            self._publish(last := BgpStatus(unknown=True))
+        try:
+            status = await within(TIMEOUT_S, self._read(node, peers, vip and host_route(vip)))
+            self._answered_at = self._clock()
+        except bird_socket.Unreadable as error:
+            # A session that ends between two commands causes one such reply.
+            lasts = self._clock() - self._answered_at >= SETTLE_S
+            status = BgpStatus(unknown=True, unreadable=error.message) if lasts else last
+        except OSError as error:
+            if isinstance(error, TimeoutError) and self._clock() - self._answered_at < BUSY_GRACE_S:
+                status = replace(last, unknown=True)
+            else:
+                status = BgpStatus()
+                self._keep({})
+        self._publish(status)
+
+    def _publish(self, status: BgpStatus | None) -> None:
+        before = {each.peer: each for each in self._status.sessions} if self._status else {}
+        for each in status.sessions if status else ():
+            old = before.get(each.peer, each)
+            if old.established and not each.established:
+                self._report.event("BgpSessionLost", f"the BGP session with {each.peer} has ended", kind="Warning")
+            elif each.established and not old.established:
+                self._report.event("BgpSessionEstablished", f"the BGP session with {each.peer} is established")
+        self._status = status
+        self._report.bgp(status)
+
+    def _keep(self, sessions: dict[object, _Session]) -> None:
+        for key in self._sessions.keys() - sessions.keys():
+            self._sessions[key].close()
+        self._sessions = sessions
+
+    async def _read(self, node: Node, peers: Sequence[BgpPeer], first: str) -> BgpStatus:
+        found = bird_socket.sessions(await bird_socket.ask(self._socket, "show protocols all"))
+        uses_bfd = any(each.bfd for each in peers)
+        bfd_up = bird_socket.bfd_up(await bird_socket.ask(self._socket, "show bfd sessions")) if uses_bfd else set()
+        await self._read_routes([each for each in found if each.phase == "established"])
+        configured, kept, sessions = {each.protocol: each for each in peers}, dict[object, _Session](), []
+        for seen in found:
+            peer = configured.get(seen.name) or BgpPeer(seen.peer, seen.peer_as)  # BIRD may have the previous settings
+            key = repr((peer, node.address_towards(seen.peer), seen.local_as, seen.peer_as))
+            kept[key] = self._sessions.get(key) or self._new_session(node, peer)
+            sessions.append(kept[key].observe(seen, self._clock(), bfd_up=seen.peer in bfd_up))
+        self._keep(kept)
+        prefixes = sorted(self._routes, key=first.__ne__)
+        normal, reduced, leaving = (tuple(p for p in prefixes if self._routes[p] == each) for each in Preference)
+        return BgpStatus(tuple(sessions), normal, reduced, leaving)
+
+    async def _read_routes(self, established: Sequence[bird_socket.Session]) -> None:
+        """Read the routes only after a change, and from one session of each IP family: all have the same filter."""
+        version = established, self._clock() // MEMORY_S
+        if version != self._routes_of:
+            routes: dict[str, Preference] = {}
+            exporting = (each for each in established if each.exported)  # a peer may not have enabled the family
+            for each in {":" in each.peer: each for each in exporting}.values():
+                routes |= bird_socket.routes(await bird_socket.ask(self._socket, f"show route export {each.name} all"))
+            self._routes, self._routes_of = dict(sorted(routes.items())), version
+
+    def _new_session(self, node: Node, peer: BgpPeer) -> _Session:
+        def investigate(source: str) -> SilentPeer | None:
+            try:
+                secret = Insert(host_files.secret_name(peer.password_file), "bgp") if peer.password_file else None
+                password = secret.read(self._host) if secret else b""
+            except (KubefortError, OSError):  # the reconciler has not fetched the password yet
+                return None
+            return SilentPeer(source, peer.address, password)
+
+        return _Session(peer, node.address_towards(peer.address), investigate)

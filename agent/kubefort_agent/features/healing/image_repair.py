@@ -1,0 +1,245 @@
+"""Verify the images of Kubernetes in containerd, and unpack or fetch a damaged one again.
+
+    blobs ──invalid──▶ can the bundle or the registry supply them? ──yes──▶ fetch
+      │ valid                                                                  │
+      ▼                                                                        │
+    unpacked files ◀───────────────────────────────────────────────────────────┘
+      └──differ──▶ does nothing run from the layer? ──yes──▶ remove its snapshots, unpack, sync
+
+No step removes an image, so its name and its digest stay the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kubefort.errors import KubefortError, Refused
+from kubefort.model import reasons
+from kubefort.model.spec import Artifact
+from kubefort.model.status import Check
+from kubefort.model.text import abridged, quoted
+
+from kubefort_agent.features.healing.layers import Comparer, chain_ids
+from kubefort_agent.features.healing.rebuildable import Rebuildable
+from kubefort_agent.system.host import Host
+from kubefort_agent.system.runtimes import bolt
+from kubefort_agent.system.runtimes.containerd import NAMESPACE, full_reference
+from kubefort_agent.system.runtimes.containerd_store import Snapshot, Store
+
+MAX_DOCUMENT_BYTES = 4 << 20
+"""containerd's limit for a manifest."""
+REMOVAL_ATTEMPTS, REMOVAL_PAUSE_S = 20, 0.15
+"""The kubelet retries each failed sandbox every second, and each attempt briefly uses the damaged layer."""
+
+_DISPOSABLE = re.compile(r"(sha256:)?[0-9a-f]{64}|extract-.*")
+"""The keys of layers, of the kubelet's containers, and of layers whose unpacking was interrupted."""
+
+
+class InUse(Refused):
+    """A container or a snapshot keeps a damaged layer from being replaced."""
+
+
+@dataclass
+class Content:
+    """An image's content for this host.
+
+    Attributes:
+        layers: The key of each layer's snapshot → the digest of its blob, lowest first.
+        invalid: The digests of the index, manifest or configuration if it is missing or damaged.
+    """
+
+    layers: dict[str, str] = field(default_factory=dict)
+    invalid: list[str] = field(default_factory=list)
+
+
+class ImageRepair:
+    """Images are named by the digest of their index or manifest. `count` is the number of repairs so far."""
+
+    def __init__(self, host: Host) -> None:
+        self._host, self._comparer = host, Comparer(nice=10)
+        self._unpacked_again: set[str] = set()
+        self.count = 0
+
+    async def has_lost_data(self, store: Store, image: str) -> bool:
+        """Return whether an image shows signs of damage, without reading the archives of its layers."""
+        content = self._content(store, image)
+        for snapshot in filter(None, map(store.snapshots.get, content.layers)):
+            if await self._comparer.has_lost_data(snapshot.directory, snapshot.size):
+                return True
+        return bool(content.invalid)
+
+    async def repair(self, store: Store, image: str, bundled: Iterable[Artifact]) -> Check | None:
+        """Verify an image, and repair it if it is damaged. Return a finding if it stays damaged.
+
+        Raises KubefortError or OSError if the image could not be verified.
+        """
+        archives = {store.images.get(full_reference(each.ref), ""): each for each in bundled if each.kind == "image"}
+        name = _name(store, image)
+        layer, problem = await self._first_damage(store, image)
+        if not problem:
+            return None
+        evidence = f"image {name} is damaged ({quoted('its content', problem[:200])})"
+        try:
+            if not layer:
+                await self._fetch(store, image, archives, evidence)
+                store = await self._reread()
+                layer, remaining = await self._first_damage(store, image)
+                if remaining and not layer:
+                    raise Refused(f"after it was fetched again, {remaining}")
+            if layer:
+                await self._unpack_again(store, layer, archives, evidence)
+                if (await self._first_damage(await self._reread(), image))[1]:
+                    raise Refused("it is still damaged after it was unpacked again")
+                self._unpacked_again.remove(layer)
+        except InUse as error:
+            return Check(reasons.IMAGE_DAMAGED_IN_USE, "error", f"{evidence}, and {error.message}")
+        except KubefortError as error:
+            hint = f"its names are {' '.join(each for each, digest in store.images.items() if digest == image)}"
+            why = quoted("last error", abridged(error.message, 400))
+            return Check(
+                reasons.IMAGE_DAMAGED, "error", f"{evidence}, and cannot be fetched or unpacked again: {why}", hint
+            )
+        self.count += 1
+        self._host.event(reasons.IMAGE_REPAIRED, f"{evidence}; {'unpacked' if layer else 'fetched'} it again", ())
+        return None
+
+    async def _reread(self) -> Store:
+        store = Store(self._host, await self._host.containerd.version())
+        await asyncio.to_thread(lambda: store.snapshots)
+        return store
+
+    async def _first_damage(self, store: Store, image: str) -> tuple[str, str]:
+        """Return the key of the lowest damaged snapshot ("" if a blob is the trouble) and the problem, if any."""
+        content = self._content(store, image)
+        if content.invalid:
+            return "", f"blob {content.invalid[0]} is missing or invalid"
+        for key, digest in content.layers.items():
+            snapshot, blob = store.snapshots.get(key), self._host.path(store.blob(digest))
+            if snapshot and await self._comparer.is_known_intact(snapshot.directory):
+                continue
+            is_valid = await asyncio.to_thread(_is_valid, blob, digest)
+            if not is_valid and (blob.exists() or not snapshot):  # discard_unpacked_layers removes valid ones
+                return "", f"blob {digest} is missing or invalid"
+            if snapshot is None:  # containerd unpacks it for the next container
+                continue
+            problem = await self._comparer.difference(snapshot.directory, blob) if is_valid else None
+            if problem is None and await self._comparer.has_lost_data(snapshot.directory, snapshot.size):
+                problem = "an executable is empty or holds zeros"
+            if problem and snapshot == (await self._reread()).snapshots.get(key):  # not removed meanwhile
+                return key if is_valid else "", problem
+        return "", ""
+
+    def _content(self, store: Store, digest: str) -> Content:
+        blob = self._host.path(store.blob(digest))
+        if not _is_valid(blob, digest):
+            return Content(invalid=[digest])
+        document = _document(blob)
+        if "manifests" in document:  # containerd fetches the configuration only for the host's platform
+            held = bolt.at(store.records, NAMESPACE, "content", "blob")
+            found = [self._content(store, each["digest"]) for each in document["manifests"] if each["digest"] in held]
+            unpacked = [each for each in found if store.snapshots.keys() & each.layers.keys()]
+            return next(iter(unpacked or [each for each in found if held.keys() & each.invalid]), Content())
+        if "layers" not in document:
+            return Content()
+        config = document["config"]["digest"]
+        if not _is_valid(self._host.path(store.blob(config)), config):
+            return Content(invalid=[config])
+        keys = chain_ids(_document(self._host.path(store.blob(config))).get("rootfs", {}).get("diff_ids", ()))
+        return Content({key: each["digest"] for key, each in zip(keys, document["layers"], strict=False)})
+
+    async def _fetch(self, store: Store, image: str, archives: Mapping[str, Artifact], evidence: str) -> None:
+        """Replace an image's missing or invalid blobs, if it has any, once their source has answered."""
+        host, content = self._host, self._content(store, image)
+        digests = content.invalid + [
+            each
+            for each in dict.fromkeys(content.layers.values())
+            if not await asyncio.to_thread(_is_valid, host.path(store.blob(each)), each)
+        ]
+        if not digests:
+            return
+        for namespace in store.records.keys() - {NAMESPACE}:
+            if bolt.at(store.records, namespace, "content", "blob").keys() & digests:
+                raise Refused(f"the namespace {namespace} has the same blob")
+        reference = f"{re.sub(r'(:[^/@]*)?(@.*)?$', '', _name(store, image), count=1)}@{image}"
+        archive = await host.source.artifact(archives[image]) if image in archives else None
+        if archive is None:
+            await host.containerd.check_fetch(reference)
+        blobs = Rebuildable(f"image-{image[7:19]}", store.home)
+        await blobs.move_aside(host, [store.blob(each) for each in digests], evidence)
+        await host.containerd.forget_blobs(digests)
+        await (host.containerd.load(archive, archives[image].ref) if archive else host.containerd.fetch(reference))
+        await blobs.recovered(host)
+
+    async def _unpack_again(self, store: Store, layer: str, archives: Mapping[str, Artifact], evidence: str) -> None:
+        """Replace a layer and all that is built on it. containerd unpacks only layers that have no snapshot."""
+        if layer in self._unpacked_again:
+            raise Refused("unpacking it again has not helped")
+        images = [each for each in dict.fromkeys(store.images.values()) if layer in self._content(store, each).layers]
+        for image in images:
+            await self._fetch(store, image, archives, evidence)
+        for remaining in reversed(range(REMOVAL_ATTEMPTS)):
+            try:
+                await self._remove(layer, store.snapshots[layer])
+                break
+            except InUse:
+                if not remaining:
+                    raise
+                await asyncio.sleep(REMOVAL_PAUSE_S)
+        self._unpacked_again.add(layer)
+        await self._host.containerd.unpack(images)
+
+    async def _remove(self, layer: str, damaged: Snapshot | None) -> None:
+        """Remove the damaged snapshot and its descendants. Raises InUse."""
+        store = await self._reread()
+        keys = _built_on(store, layer) if store.snapshots.get(layer) == damaged else []
+        for key in keys:
+            _check_unused(store, keys)
+            await self._host.containerd.remove_snapshot(key)
+        if (await self._reread()).snapshots.get(layer) == damaged:
+            raise InUse("a new container uses its files")
+
+
+def _built_on(store: Store, layer: str) -> list[str]:
+    """Return the keys of a snapshot and its descendants, each before its parent."""
+    keys = [layer] if layer in store.snapshots else []
+    for key in keys:
+        keys += [child for child, each in store.snapshots.items() if each and each.parent == key]
+    return keys[::-1]
+
+
+def _check_unused(store: Store, keys: list[str]) -> None:
+    running = store.running()
+    for container in (each for each in store.containers if each.snapshot in keys):
+        if not container.kind:
+            raise InUse(f"the container {container.id}, which is not the kubelet's, uses its files")
+        if container.id in running:
+            raise InUse(f"the container {container.id[:13]} ({container.image}) still runs from its files")
+    for key in keys:
+        if not _DISPOSABLE.fullmatch(key):
+            raise InUse(f"the snapshot {key}, which is not the kubelet's, uses its files")
+
+
+def _name(store: Store, image: str) -> str:
+    """Return the most readable name of an image: with a tag, with a digest, or its ID."""
+    names = [name for name, digest in store.images.items() if digest == image]
+    return min(names, key=lambda name: (name.startswith("sha256:"), "@" in name), default=image)
+
+
+def _document(blob: Path) -> bolt.Bucket:
+    found = json.loads(blob.read_bytes()) if blob.stat().st_size <= MAX_DOCUMENT_BYTES else {}
+    return found if isinstance(found, dict) else {}
+
+
+def _is_valid(blob: Path, digest: str) -> bool:
+    algorithm, _, expected = digest.partition(":")
+    try:
+        with blob.open("rb") as file:
+            return hashlib.file_digest(file, algorithm).hexdigest() == expected
+    except FileNotFoundError:
+        return False

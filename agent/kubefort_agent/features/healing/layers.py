@@ -1,0 +1,138 @@
+"""Compare the unpacked layer of a container image with its archive (OCI image specification, layer.md).
+
+The comparison can take minutes, so it runs in a child process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import stat
+import tarfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+from kubefort_agent.system.child_process import Child, serve
+
+TIMEOUT_S = 3600.0
+_BLOCK = 1 << 20
+
+
+class Comparer:
+    """Compares layers, and remembers the intact ones until one of their files changes.
+
+    `nice` is the priority of the work, from 0 to 19 (the lowest).
+    """
+
+    def __init__(self, nice: int = 0) -> None:
+        self._child, self._nice = Child(__name__, TIMEOUT_S), nice
+        self._intact: dict[Path, int] = {}
+
+    async def difference(self, directory: Path, archive: Path, member: str = "") -> str | None:
+        """Return the first difference, "" if there is none, or None if the archive's format is not supported.
+
+        The layer is `archive` itself, or its `member`. Raises KubefortError if a file cannot be read.
+        """
+        found, signature = await self._child.ask([self._nice, "compare", str(directory), str(archive), member])
+        if found == "":
+            self._intact[directory] = signature
+        return None if found is None else str(found)
+
+    async def is_known_intact(self, directory: Path) -> bool:
+        """Return whether `difference` found none, and no file has changed since."""
+        known = self._intact.get(directory)
+        return known is not None and known == await self._child.ask([self._nice, "signature", str(directory)])
+
+    async def has_lost_data(self, directory: Path, recorded_bytes: int) -> bool:
+        """Return whether a layer shows signs of a power failure, without reading its archive.
+
+        `recorded_bytes` is the disk space that the layer used when it was unpacked.
+        """
+        return bool(await self._child.ask([self._nice, "lost", str(directory), recorded_bytes]))
+
+
+def chain_ids(diff_ids: Sequence[str]) -> list[str]:
+    """Return the ID of each layer together with those below it (OCI image specification, config.md)."""
+    chain: list[str] = []
+    for each in diff_ids:
+        chain.append(f"sha256:{hashlib.sha256(f'{chain[-1]} {each}'.encode()).hexdigest()}" if chain else each)
+    return chain
+
+
+def _compare(directory: str, archive: str, member: str) -> tuple[str | None, int]:
+    signature = _signature(directory)
+    try:
+        with contextlib.ExitStack() as stack:
+            file: IO[bytes] | None = stack.enter_context(open(archive, "rb"))
+            if member:
+                file = stack.enter_context(tarfile.open(fileobj=file)).extractfile(member)
+            with tarfile.open(fileobj=file, mode="r|*") as tar:
+                # A later entry replaces an earlier one with the same name.
+                problems = {os.path.normpath(f"/{each.name}"): _differs(directory, tar, each) for each in tar}
+    except tarfile.TarError:  # such as zstd before Python 3.14, or an encrypted layer
+        return None, signature
+    return next((f"{name} {problem}" for name, problem in problems.items() if problem), ""), signature
+
+
+def _differs(directory: str, tar: tarfile.TarFile, entry: tarfile.TarInfo) -> str:
+    path = os.path.realpath(directory) + os.path.normpath(f"/{entry.name.lstrip('/')}")
+    parent, name = os.path.split(path)
+    # An entry below a symlink was unpacked elsewhere, and the link must not lead this process out of the layer.
+    if not (entry.isreg() or entry.issym()) or name.startswith(".wh.") or os.path.realpath(parent) != parent:
+        return ""
+    try:
+        found = os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return "is missing"
+    if entry.issym():
+        return "" if stat.S_ISLNK(found.st_mode) and os.readlink(path) == entry.linkname else "is another link"
+    if not stat.S_ISREG(found.st_mode) or found.st_size != entry.size:
+        return f"has {found.st_size} bytes (expected {entry.size})"
+    expected = tar.extractfile(entry)
+    assert expected is not None
+    with open(path, "rb") as file:
+        while block := expected.read(_BLOCK):
+            if block != file.read(len(block)):
+                return "has other content"
+    return ""
+
+
+def _entries(directory: str) -> Iterator[tuple[str, os.stat_result]]:
+    for parent, directories, names in os.walk(directory):
+        for name in (*directories, *names):
+            with contextlib.suppress(FileNotFoundError):
+                yield f"{parent}/{name}", os.lstat(f"{parent}/{name}")
+
+
+def _signature(directory: str) -> int:
+    return sum(each.st_ctime_ns + each.st_size for _, each in _entries(directory))
+
+
+def _has_lost_data(directory: str, recorded_bytes: int) -> bool:
+    """An empty executable can be intended, so it counts only if the layer has also shrunk."""
+    used, has_empty = {}, False
+    for path, each in _entries(directory):
+        used[each.st_ino] = 512 * each.st_blocks
+        if stat.S_ISREG(each.st_mode) and each.st_mode & 0o111:
+            has_empty |= not each.st_size
+            if each.st_size and _is_all_zeros(path):
+                return True
+    return has_empty and sum(used.values()) + 512 * os.stat(directory).st_blocks < recorded_bytes
+
+
+def _is_all_zeros(path: str) -> bool:
+    """Zeros at the start are not enough: a disk image has them, and may be marked as executable."""
+    with open(path, "rb") as file:
+        return not any(block.strip(b"\0") for block in iter(lambda: file.read(4096), b""))
+
+
+def _answer(requests: list[Any]) -> list[Any]:
+    functions: dict[str, Any] = {"compare": _compare, "signature": _signature, "lost": _has_lost_data}
+    os.nice(max(0, requests[0][0] - os.nice(0)))  # the I/O priority follows
+    return [functions[name](*arguments) for _, name, *arguments in requests]
+
+
+if __name__ == "__main__":
+    serve(_answer)

@@ -1,0 +1,137 @@
+"""Release the pod addresses, and clear the other files, that pods leave forever after a power cut.
+
+The CNI plugins and the kubelet write these files without fsync, and can clean up only those that are intact.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.errors import KubefortError, describe
+from kubefort.model.spec import NodeSpec
+from kubefort.system import files, log
+from kubefort.system.paths import KUBELET
+
+from kubefort_agent.core.reconcile.report import is_paused
+from kubefort_agent.features.healing import rebuildable
+from kubefort_agent.system import Host, mounts
+from kubefort_agent.system.fingerprint import fingerprint
+from kubefort_agent.system.network import pod_networks
+from kubefort_agent.system.network.pod_networks import LEASES, LOOPBACK, RESULTS, STATE
+
+INTERVAL_S = 15.0
+
+_NETWORK = rebuildable.Rebuildable("pod-network", STATE)
+_VOLUME_RECORDS = "pods/*/volumes/kubernetes.io~csi/*/vol_data.json"
+_SANDBOX = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
+
+_log = log.get("leftovers")
+
+
+@dataclass(frozen=True)
+class Leftover:
+    """A file whose `sandbox` ("" if it names none) is not running. `fingerprint` changes when the file is written."""
+
+    path: Path
+    fingerprint: object
+    sandbox: str = ""
+    torn: bool = False
+
+
+class LeftoverWatch:
+    """Acts on a file only if two checks in a row find it unchanged, so never on one that is being written."""
+
+    def __init__(self, spec: Callable[[], NodeSpec | None], host: Host) -> None:
+        self._spec, self._host = spec, host
+        self._seen: set[Leftover] = set()
+
+    async def run(self) -> None:
+        """Check periodically until cancelled."""
+        while True:
+            try:
+                await self.check()
+            except (KubefortError, OSError) as error:
+                _log.warning("cannot check for leaked pod addresses", error=describe(error))
+            await asyncio.sleep(INTERVAL_S)
+
+    async def check(self) -> None:
+        """Check once. No process is started unless a file is suspect. Raises KubefortError or OSError."""
+        spec, before, self._seen = self._spec(), self._seen, set()
+        if spec is None or not spec.reaches("node") or is_paused(spec):
+            return
+        network = pod_networks.network(self._host)
+        records, cached = {*self._volume_records()}, {*self._network_files(network)} if network else set()
+        self._seen = records | cached
+        if torn := [each.path for each in records & before]:
+            state = rebuildable.Rebuildable("volume-records", KUBELET)
+            await state.recovered(self._host)
+            await state.move_aside(self._host, torn, "the kubelet's records of unmounted CSI volumes are damaged")
+        if lasting := sorted(cached & before, key=lambda each: each.path):
+            await self._release(network, lasting)
+
+    async def _release(self, network: str, suspects: list[Leftover]) -> None:
+        """Ask in the order in which a sandbox starts: its plugins run, it has an address, containerd knows it."""
+        host, leases = self._host, LEASES / network
+        if await asyncio.to_thread(pod_networks.is_adding, host):
+            return
+        used = await pod_networks.assigned(host)
+        sandboxes, running = await host.containerd.containers(), host.containerd.tasks()
+        for result in host.path(RESULTS).glob("*"):
+            used |= pod_networks.cached_addresses(result) if _sandbox(result.name) in running else set()
+        starting = {each.sandbox for each in self._seen if pod_networks.address_of(each.path.name) in used}
+
+        def is_leaked(each: Leftover) -> bool:
+            if each.path.parent == leases:
+                return each.sandbox not in sandboxes and pod_networks.address_of(each.path.name) not in used
+            if each.sandbox in sandboxes:  # a torn file can keep containerd from removing the sandbox
+                return each.torn and each.sandbox not in running
+            return each.sandbox not in starting and _is_result(each.path, network)
+
+        leaked = list(filter(is_leaked, suspects))
+        with contextlib.suppress(BlockingIOError), pod_networks.lock(host.path(leases)):
+            paths = [each.path for each in leaked if fingerprint(host.path(each.path)) == each.fingerprint]
+            count = sum(path.parent == leases for path in paths)
+            why = f"pods that are gone left {count} address(es) and {len(paths) - count} CNI cache file(s) behind"
+            await _NETWORK.recovered(host)  # nothing rebuilds these files, so there can be no loop
+            await _NETWORK.move_aside(host, paths, why)
+
+    def _network_files(self, network: str) -> Iterator[Leftover]:
+        """Yield the network's leases, and the files of libcni and other plugins that are named after a sandbox."""
+        host, running = self._host, self._host.containerd.tasks()
+        for local in (each for each in host.path(LEASES / network).glob("*") if pod_networks.address_of(each.name)):
+            with contextlib.suppress(FileNotFoundError):
+                written, sandbox = fingerprint(local), _sandbox(local.read_text(errors="replace"))
+                if sandbox not in running:
+                    yield Leftover(LEASES / network / local.name, written, sandbox)
+        for local in host.path(STATE).glob("*/*"):
+            if (sandbox := _sandbox(local.name)) and sandbox not in running and local.is_file():
+                with contextlib.suppress(FileNotFoundError):
+                    path, written = STATE / local.parent.name / local.name, fingerprint(local)
+                    if (torn := files.is_torn(local.read_bytes())) or _is_result(path, network):
+                        yield Leftover(path, written, sandbox, torn)
+
+    def _volume_records(self) -> Iterator[Leftover]:
+        """Yield the torn records that keep a deleted pod's directory. The kubelet writes one whenever it mounts."""
+        base = self._host.path(KUBELET)
+        for path in base.glob(_VOLUME_RECORDS):
+            with contextlib.suppress(FileNotFoundError):
+                record = KUBELET / path.relative_to(base)
+                if files.is_torn(path.read_bytes()) and not mounts.mounted_below(
+                    self._host.root, (str(record.parent),)
+                ):
+                    yield Leftover(record, fingerprint(path))
+
+
+def _sandbox(text: str) -> str:
+    found = _SANDBOX.search(text)
+    return found[0] if found else ""
+
+
+def _is_result(path: Path, network: str) -> bool:
+    """Return whether libcni cached this file for one of the pods' networks."""
+    return path.parent == RESULTS and path.name.partition(f"-{_sandbox(path.name)}-")[0] in (network, LOOPBACK)

@@ -1,0 +1,118 @@
+"""Move damaged state aside, so that its component rebuilds it (docs/concepts/damaged-files.md).
+
+    in use ── move ──▶ HOME/kubefort-damaged/N-KIND/ ── newer copies, or too large ──▶ deleted
+
+The caller has the evidence that the state is rebuildable and damaged, and that nothing uses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+from kubefort.errors import Refused
+from kubefort.model.reasons import STATE_MOVED_ASIDE
+from kubefort.model.text import is_number
+from kubefort.system import files
+from kubefort.system.paths import RUN
+
+from kubefort_agent.system import mounts
+from kubefort_agent.system.host import Host
+
+DIRECTORY = "kubefort-damaged"
+MAX_COPIES, MAX_BYTES = 10, 256 << 20
+"""Limits for each home. The newest copy may be larger until its component has recovered."""
+
+_TRIED = RUN / "moved-aside"
+"""Outlasts the agent but not the boot, because each power cut can do new damage."""
+
+
+@dataclass(frozen=True)
+class Rebuildable:
+    """One kind of state that a component can rebuild.
+
+    Attributes:
+        kind: Its name on the host, such as "containerd-metadata".
+        home: A directory that contains the state, on the same file system. The copies are kept there.
+    """
+
+    kind: str
+    home: Path
+
+    def was_tried(self, host: Host) -> bool:
+        """Return whether the state was moved aside in this boot, and its component has not recovered since."""
+        return self._mark(host).exists()
+
+    def record_try(self, host: Host) -> None:
+        """Make `was_tried` hold. Call this if the component has removed the state, and nothing is left to move."""
+        files.write(self._mark(host), str(self.home))
+
+    async def move_aside(self, host: Host, paths: Sequence[Path], why: str) -> bool:
+        """Rename those of `paths` that exist, durably and in order, and emit an event with the evidence `why`.
+
+        List the damaged path last, so that an interrupted move leaves the evidence for the next attempt. Return False
+        and change nothing if `was_tried`, or if no path exists. Raises Refused if a path holds a mount, or OSError.
+        """
+        present = [path for path in paths if os.path.lexists(host.path(path))]
+        if not present or self.was_tried(host):
+            return False
+        directories = tuple(str(path) for path in present if not host.path(path).is_symlink())
+        if mounted := mounts.mounted_below(host.root, directories):
+            raise Refused(f"cannot move {self.kind} aside: {mounted[0]} is mounted", f"run `umount {mounted[0]}`")
+        number = max(map(_number, self._copies(host)), default=0) + 1  # the clock may be wrong
+        copy = self.home / DIRECTORY / f"{number}-{self._name}"
+        files.make_directory(host.path(copy.parent), 0o700)
+        for path in present:
+            files.move(host.path(path), host.path(copy / path.relative_to(self.home)))
+        self.record_try(host)
+        host.event(STATE_MOVED_ASIDE, f"{why}; moved to {copy}", tuple(map(str, present)))
+        await asyncio.to_thread(_prune, self._copies(host), spare=1)
+        return True
+
+    async def recovered(self, host: Host) -> None:
+        """Record that the component works again, so that new damage is healed too. Cheap if nothing was moved."""
+        if self.was_tried(host):
+            await asyncio.to_thread(_prune, self._copies(host), spare=0)
+            files.remove(self._mark(host))
+
+    @property
+    def _name(self) -> str:
+        return quote(self.kind, safe="")[:200]
+
+    def _mark(self, host: Host) -> Path:
+        return host.path(_TRIED / self._name)
+
+    def _copies(self, host: Host) -> list[Path]:
+        """Return the copies of all kinds in the home, newest first."""
+        return sorted(filter(_number, host.path(self.home / DIRECTORY).glob("*-*")), key=_number, reverse=True)
+
+
+def tried(host: Host, home: Path) -> list[Rebuildable]:
+    """Return the kinds of state in `home` for which `was_tried` holds."""
+    marks = (host.path(_TRIED / name) for name in files.visible(host.path(_TRIED)))
+    return [Rebuildable(unquote(mark.name), home) for mark in marks if mark.read_text() == str(home)]
+
+
+def _number(copy: Path) -> int:
+    prefix = copy.name.partition("-")[0]
+    return int(prefix) if is_number(prefix) else 0
+
+
+def _prune(copies: Sequence[Path], spare: int) -> None:
+    """Delete the copies, given newest first, that exceed the limits, except for the first `spare` ones."""
+    kept = total = 0
+    for position, copy in enumerate(copies):
+        size = _size(copy)
+        if position < spare or (kept < MAX_COPIES and total + size <= MAX_BYTES):
+            kept, total = kept + 1, total + size
+        else:
+            shutil.rmtree(copy)
+
+
+def _size(directory: Path) -> int:
+    return sum(os.lstat(f"{parent}/{name}").st_size for parent, _, names in os.walk(directory) for name in names)

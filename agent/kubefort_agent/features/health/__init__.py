@@ -1,0 +1,1 @@
+"""The checks behind `kfctl status` and `doctor` (docs/concepts/health.md)."""

@@ -1,0 +1,144 @@
+"""Check the disks and the memory twice a minute, to warn before pods are evicted or etcd fails."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.disks import etcd_can_found
+from kubefort.model import etcd_copies
+from kubefort.model.status import Check
+from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
+
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.resources import old_etcd_data
+from kubefort_agent.system.kubelet import eviction
+from kubefort_agent.system.runtimes.containerd_config import locations
+
+INTERVAL_S = 30.0
+
+MARGIN, INODE_MARGIN, MEMORY_MARGIN = 0.05, 0.02, 200 << 20
+"""How long before the kubelet's threshold to warn: fractions of a disk, and bytes."""
+MIN_FREE = 0.05
+"""The fraction that stands in for a threshold where the kubelet has none, as for etcd's disk."""
+
+KEPT_FREE = 0.2
+"""The fraction of a disk that optional copies leave free: the kubelet's highest default threshold, and a margin."""
+
+_FOUNDER = Check(
+    "EtcdFounder", "warning", "etcd still has kubeadm's flags, and founds a new cluster if its data is deleted"
+)
+
+
+@dataclass(frozen=True)
+class Disk:
+    """Free and total bytes and inodes. `inodes` is 0 if the file system allocates them dynamically."""
+
+    free: int
+    size: int
+    free_inodes: int
+    inodes: int
+    device: int = 0
+
+
+def spare_bytes(root: Path) -> int | None:
+    """Return what the state directory can take until only KEPT_FREE of its disk is free, or None if that is unknown."""
+    try:
+        found = os.statvfs(root / STATE.relative_to("/"))
+    except OSError:
+        return None
+    return int((found.f_bavail - KEPT_FREE * found.f_blocks) * found.f_frsize)
+
+
+def warnings(directories: Iterable[tuple[Path, str, Disk]], thresholds: eviction.Thresholds) -> Iterator[Check]:
+    """Yield one warning for each nearly full disk. Each directory has the kubelet's name for its disk, or ""."""
+    shared: dict[int, list[tuple[Path, str, Disk]]] = defaultdict(list)
+    for each in directories:
+        shared[each[2].device].append(each)
+    for together in shared.values():
+        names, disk = [str(each[0]) for each in together], together[0][2]
+        space = eviction.limit(thresholds, [f"{each[1]}.available" for each in together], disk.size)
+        inodes = eviction.limit(thresholds, [f"{each[1]}.inodesFree" for each in together], disk.inodes)
+        if disk.free < (space or MIN_FREE * disk.size) + MARGIN * disk.size:
+            free, limit = f"{disk.free >> 20} of {disk.size >> 20} MiB", f"{int(space) >> 20} MiB" if space else ""
+            hint = f"du -xh --max-depth=3 {_mount(names[0])} | sort -h | tail    # list the largest directories"
+        elif disk.free_inodes < (inodes or MIN_FREE * disk.inodes) + INODE_MARGIN * disk.inodes:
+            free, limit = f"{disk.free_inodes} of {disk.inodes} inodes", f"{inodes:.0f}" if inodes else ""
+            hint = f"du -x --inodes --max-depth=3 {_mount(names[0])} | sort -n | tail    # list directories by inodes"
+        else:
+            continue
+        message = f"only {free} are free for {' and '.join(names)}"
+        yield Check("DiskSpace", "warning", message + (limit and f"; the kubelet evicts pods below {limit}"), hint)
+
+
+def low_memory(meminfo: str, thresholds: eviction.Thresholds) -> tuple[Check, ...]:
+    """Return a warning if little memory is available. Like the kubelet, count the active page cache as used."""
+    sizes = {name: int(size) << 10 for name, size in re.findall(r"^(\S+): +(\d+) kB", meminfo, re.MULTILINE)}
+    total, used = (
+        sizes.get("MemTotal", 0),
+        sum(sizes.get(name, 0) for name in ("Active", "Inactive(anon)", "Unevictable")),
+    )
+    limit = int(eviction.limit(thresholds, ["memory.available"], total))
+    if not total or not limit or total - used >= limit + MEMORY_MARGIN:
+        return ()
+    message = f"only {(total - used) >> 20} of {total >> 20} MiB of memory are available"
+    return (Check("FreeMemory", "warning", f"{message}; the kubelet evicts pods below {limit >> 20} MiB"),)
+
+
+def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
+    """Return a warning that lists old etcd data directories (name → bytes), or nothing if there are none."""
+    if not sizes:
+        return ()
+    listed = ", ".join(f"{name} ({size >> 20} MiB)" for name, size in sizes.items())
+    message = f"{ETCD_DATA} holds old etcd data: {listed}"
+    hint = f"rm -r {ETCD_DATA}/NAME    # on that host, once the cluster is healthy and has the data you expect"
+    if len(sizes) < etcd_copies.LIMIT:
+        return (Check(etcd_copies.FOUND, "warning", message, hint),)
+    message += f"; with {etcd_copies.LIMIT} or more copies, this etcd member is not rebuilt automatically"
+    return (Check(etcd_copies.LIMIT_REACHED, "warning", message, hint),)
+
+
+def _mount(directory: str) -> str:
+    return f'"$(findmnt -no TARGET --target {directory})"'
+
+
+class DiskWatch:
+    def __init__(self, report: Report, root: Path = Path("/")) -> None:
+        self._report, self._root = report, root
+
+    async def run(self) -> None:
+        """Check periodically until cancelled."""
+        while True:
+            self.check()
+            await asyncio.sleep(INTERVAL_S)
+
+    def check(self) -> None:
+        """Check once and report the warnings."""
+        directories = {KUBELET: "nodefs", ETCD_DATA: "", Path(locations(self._root).root): "imagefs"}
+        places = ((directory, name, self._root / str(directory).lstrip("/")) for directory, name in directories.items())
+        disks = [(directory, name, _disk(place)) for directory, name, place in places if place.is_dir()]
+        thresholds = eviction.thresholds(self._root)
+        self._report.warn("disks", tuple(warnings(disks, thresholds)))
+        with contextlib.suppress(OSError):
+            self._report.warn("memory", low_memory((self._root / "proc/meminfo").read_text(), thresholds))
+        self._report.warn("etcd founder", (_FOUNDER,) if etcd_can_found(self._root) else ())
+        kept = old_etcd_data.copies(self._root / ETCD_DATA.relative_to("/"))
+        self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
+
+
+def _size(directory: Path) -> int:
+    with contextlib.suppress(OSError):  # the operator is deleting it
+        return sum(path.lstat().st_size for path in directory.rglob("*"))
+    return 0
+
+
+def _disk(path_on_host: Path) -> Disk:
+    found, device = os.statvfs(path_on_host), path_on_host.stat().st_dev
+    space = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+    return Disk(*space, found.f_favail, found.f_files, device)

@@ -1,0 +1,96 @@
+"""Read etcd's metrics every minute, to warn early about a slow disk or a database that is nearing its quota."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import re
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+
+from kubefort_agent.core.components.probes import health_address
+from kubefort_agent.core.reconcile.probes import read_metrics
+from kubefort_agent.core.reconcile.report import Report
+
+INTERVAL_S = 60.0
+SAMPLES = 10
+SLOW_S = 0.512
+"""A bucket of etcd's fsync histogram. etcd recommends 10 ms; its alerts start at 0.5 s (etcdHighFsyncDurations)."""
+SLOW_PART, MIN_WRITES = 0.01, 100
+FULL_PART = 0.8
+
+_FSYNC = "etcd_disk_wal_fsync_duration_seconds"
+_LINE = re.compile(
+    rf'^({_FSYNC}_bucket{{le="{SLOW_S}"}}|{_FSYNC}_count|etcd_server_quota_backend_bytes'
+    r"|etcd_mvcc_db_total_size_in_bytes) (\S+)$",
+    re.MULTILINE,
+)
+
+
+@dataclass(frozen=True)
+class Metrics:
+    """WAL writes since etcd started, how many of them were fast, and the database size and quota in bytes."""
+
+    writes: float = 0.0
+    fast: float = 0.0
+    size: float = 0.0
+    quota: float = 0.0
+
+    @classmethod
+    def of(cls, text: str) -> Metrics:
+        """Parse the text that etcd serves at /metrics."""
+        found = {name: float(value) for name, value in _LINE.findall(text)}
+        names = f"{_FSYNC}_count", f'{_FSYNC}_bucket{{le="{SLOW_S}"}}'
+        sizes = "etcd_mvcc_db_total_size_in_bytes", "etcd_server_quota_backend_bytes"
+        return cls(*(found.get(name, 0.0) for name in (*names, *sizes)))
+
+
+def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
+    """Return warnings from two samples taken minutes apart. etcd may have restarted in between."""
+    result = []
+    since = before if before.writes <= now.writes else Metrics()
+    writes, slow = now.writes - since.writes, (now.writes - now.fast) - (since.writes - since.fast)
+    if writes >= MIN_WRITES and slow > SLOW_PART * writes:
+        message = f"etcd's disk is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
+        hint = "iostat -x 5    # check the disk's load; etcd needs a dedicated disk or an SSD"
+        result.append(Check("EtcdDisk", "warning", message, hint))
+    if now.quota and now.size > FULL_PART * now.quota:
+        message = f"etcd's database uses {now.size / 2**20:.0f} of its {now.quota / 2**20:.0f} MiB quota"
+        hint = (
+            "kfctl etcd defrag\n"
+            "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
+        )
+        result.append(Check("EtcdSpace", "warning", message, hint))
+    return tuple(result)
+
+
+class EtcdWatch:
+    """Compares etcd's current metrics with the oldest of the last SAMPLES samples."""
+
+    def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
+        self._report, self._spec = report, spec
+        self._seen: deque[Metrics] = deque(maxlen=SAMPLES)
+
+    async def run(self) -> None:
+        """Check periodically until cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await self.check()
+
+    async def check(self) -> None:
+        """Check once and report the warnings."""
+        spec = self._spec()
+        if spec is None or spec.etcd is None:
+            self._seen.clear()
+            self._report.warn("etcd", ())
+            return
+        try:
+            text = await asyncio.to_thread(read_metrics, health_address("etcd", spec))
+        except (OSError, http.client.HTTPException):
+            return  # etcd's condition already reports this
+        self._seen.append(Metrics.of(text))
+        self._report.warn("etcd", warnings(self._seen[0], self._seen[-1]))

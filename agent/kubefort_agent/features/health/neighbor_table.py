@@ -1,0 +1,37 @@
+"""Warn before the next hops of the pod routes fill the kernel's neighbor table. The limit is never changed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+
+from kubefort.model.status import Check
+
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.system import Host
+
+INTERVAL_S = 60.0
+FULL_RATIO = 0.8
+"""The rest of the table is for the host's pods and for other machines."""
+
+
+def warnings(host: Host) -> Iterator[Check]:
+    """Yield a warning for each IP family whose next hops are near the limit."""
+    next_hops = Counter(6 if ":" in each else 4 for each in set(host.route_file.routes.values()))
+    for family, count in sorted(next_hops.items()):
+        name = f"net.ipv{family}.neigh.default.gc_thresh3"
+        try:
+            limit = int(host.path(f"/proc/sys/{name.replace('.', '/')}").read_text())
+        except (OSError, ValueError):  # only the initial network namespace has the file
+            continue
+        if count >= FULL_RATIO * limit:
+            message = f"the neighbor table can overflow and drop packets: {name} is {limit} for {count} hosts"
+            yield Check(f"NeighborTableIPv{family}", "warning", message)
+
+
+async def watch_neighbor_limit(report: Report, host: Host) -> None:
+    """Check periodically until cancelled."""
+    while True:
+        report.warn("neighbors", tuple(warnings(host)))
+        await asyncio.sleep(INTERVAL_S)

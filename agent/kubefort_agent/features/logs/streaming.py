@@ -1,0 +1,88 @@
+"""Send the logs that operators request, each in its own gRPC call.
+
+The next batch is read only after the previous one is sent, so buffering is limited to gRPC's window for that call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kubefort.errors import KubefortError
+from kubefort.model.document import decode, encode
+from kubefort.model.log import LogLine, LogQuery
+from kubefort.system import log
+from kubefort.system.process import CommandFailed, stream_lines
+from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
+
+from kubefort_agent.system.child_process import command_line
+from kubefort_agent.system.log_lines import Log
+
+if TYPE_CHECKING:
+    from grpc.aio import StreamUnaryCall
+    from kubefort.v1.fleet_pb2 import SendLogResponse
+    from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
+
+Read = Callable[[LogQuery], Log]
+
+_log = log.get("logs")
+
+
+async def support_files(query: LogQuery, root: Path) -> Log:
+    """Yield this host's part of a support bundle. A child collects it, so that the agent stays small and responsive."""
+    flags = (f"--root={root}", "support", f"--since={query.since}", f"--tail={query.tail}")
+    async with contextlib.aclosing(stream_lines(*command_line("kubefort_agent.main"), *flags)) as lines:
+        try:
+            async for line in lines:
+                yield (LogLine(0.0, line.decode()),)
+        except CommandFailed as error:
+            raise KubefortError(f"`kubefort-agent support` failed: {error.stderr.strip()[-500:]}") from error
+
+
+async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: Read) -> None:
+    """Send the requested log until it ends or the coordinator closes the call because the reader has gone."""
+    call = stub.SendLog()
+    sending = asyncio.ensure_future(_send(call, request, read))
+
+    def ended(_: object) -> None:
+        sending.cancel()
+
+    call.add_done_callback(ended)
+    try:
+        await asyncio.wait({sending})
+    finally:
+        sending.cancel()
+        call.cancel()
+
+
+async def _send(call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: Read) -> None:
+    from grpc.aio import AioRpcError
+
+    try:
+        await call.write(SendLogRequest(id=request.id))
+        await call.write(await _send_lines(call, request, read))
+        await call.done_writing()
+        await call
+    except (AioRpcError, asyncio.InvalidStateError):
+        pass  # the call has ended
+    except Exception:  # noqa: BLE001 - the agent must keep managing the host
+        _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
+
+
+async def _send_lines(
+    call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: Read
+) -> SendLogRequest:
+    """Send all lines and return the final message, which carries the error, if any."""
+    try:
+        async with contextlib.aclosing(read(decode(request.query, LogQuery, "the log request"))) as batches:
+            async for batch in batches:
+                await call.write(SendLogRequest(lines=encode(batch)))
+    except KubefortError as error:
+        return SendLogRequest(done=True, error=error.message, hint=error.hint)
+    except OSError as error:
+        return SendLogRequest(done=True, error=str(error))
+    return SendLogRequest(done=True)

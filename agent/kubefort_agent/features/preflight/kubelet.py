@@ -1,0 +1,77 @@
+"""Check what the settings of the kubelet and kube-proxy require of the host."""
+
+from __future__ import annotations
+
+import platform
+import re
+import shutil
+
+from kubefort.kubeadm import kubelet
+from kubefort.kubeadm.certificates import KUBELET_SERVING, certificate
+from kubefort.kubeadm.names import PROXY
+from kubefort.kubeadm.proxy import proxy_mode
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+
+from kubefort_agent.system.host import Host
+from kubefort_agent.system.packages import install_command
+
+NFTABLES_KERNEL = (5, 13)
+_NO_LOGS = "`kubectl logs` and `kubectl exec` will fail for pods on this host"
+
+
+async def named_files(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the files that the kubelet's settings name exist. Without its resolvConf, no pod can start."""
+    chosen, provided = kubelet.chosen(spec.cluster), {each.path for each in spec.cluster.files}
+    return [
+        Check("KubeletFile", "error", f"{path} not found (kubelet.{field})", "create the file, or remove the setting")
+        for field in kubelet.FILE_FIELDS
+        if (path := chosen.get(field)) and path not in provided and not host.path(path).exists()
+    ]
+
+
+async def graceful_shutdown(host: Host, spec: NodeSpec) -> list[Check]:
+    """Warn if the kubelet cannot learn of a shutdown, for which it needs D-Bus and systemd-logind."""
+    if not kubelet.shutdown_seconds(spec.cluster):
+        return []
+    effect = "pods will not be stopped gracefully when the host shuts down"
+    if not host.path("/run/dbus/system_bus_socket").exists():
+        return [Check("GracefulShutdown", "warning", f"D-Bus is not running; {effect}", install_command(host, "dbus"))]
+    if (await host.systemd.show("systemd-logind.service")).masked:
+        hint = "systemctl unmask systemd-logind"
+        return [Check("GracefulShutdown", "warning", f"systemd-logind is masked; {effect}", hint)]
+    return []
+
+
+async def serving_certificate(host: Host, spec: NodeSpec) -> list[Check]:
+    """Warn if the kubelet's certificate may not have the host's address, because the API is reached at it."""
+    if other := kubelet.unverifiable_address(spec.cluster, spec.node.address):
+        message = f"the kubelet's --node-ip is {other}, but its certificate is for {spec.node.address}; {_NO_LOGS}"
+        hint = "set the host's address in cluster.yaml instead, or set kubeletServingCertificates: signed"
+        return [Check("KubeletCertificate", "warning", message, hint)]
+    serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
+    if serving is None or serving.ip_addresses or spec.cluster.kubelet_serving_certificates != "verified":
+        return []
+    message = f"{spec.node.address} is also an address of the API, so a worker gets no certificate for it; {_NO_LOGS}"
+    hint = "remove the address from certSans and endpoint, or set kubeletServingCertificates: signed"
+    return [Check("KubeletCertificate", "warning", message, hint)]
+
+
+async def proxy(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check the kernel for kube-proxy's mode, and the tool that kube-proxy runs if it has no image."""
+    mode, release, found = proxy_mode(spec.cluster), platform.release(), []
+    if mode == "nftables" and tuple(map(int, re.findall(r"\d+", release)[:2])) < NFTABLES_KERNEL:
+        message = f"kernel {release} is too old for kube-proxy's nftables mode (requires 5.13 or later)"
+        found.append(Check("KubeProxy", "error", message, "upgrade the kernel, or set kubeProxy.mode: iptables"))
+    binary, package = {"nftables": ("nft", "nftables"), "ipvs": ("ipset", "ipset")}.get(mode, ("", ""))
+    if binary and spec.cluster.component(PROXY).run_mode == "systemd" and shutil.which(binary) is None:
+        found.append(Check("KubeProxy", "error", f"{binary} not found in PATH", install_command(host, package)))
+    return found
+
+
+CHECKS = {
+    "KubeletFile": named_files,
+    "GracefulShutdown": graceful_shutdown,
+    "KubeletCertificate": serving_certificate,
+    "KubeProxy": proxy,
+}

@@ -1,0 +1,147 @@
+"""Check the machine: CPUs, memory, kernel, clock, swap and privileges."""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+from pathlib import Path
+
+from kubefort.kubeadm.kubelet import keeps_swap
+from kubefort.kubeadm.proxy import proxy_modules
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+from kubefort.system.process import CommandFailed, run
+
+from kubefort_agent.core.components.kernel_settings import MODULES
+from kubefort_agent.system import Host, facts, kernel, swap
+from kubefort_agent.system.packages import install_command
+
+CONTROL_PLANE_CPUS = 2
+CONTROL_PLANE_MEMORY = 1700 * 10**6
+WORKER_MEMORY = 700 * 10**6
+OLDEST_KERNEL = (4, 19)
+MODULE_PACKAGES = {
+    "debian": "--reinstall linux-image-$(uname -r)   # on Ubuntu: linux-modules-extra-$(uname -r)",
+    "el": "kernel-modules-$(uname -r) kernel-modules-extra-$(uname -r)",  # EL 10 has br_netfilter in the second
+    "suse": "kernel-default",
+}
+CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
+
+
+async def privileges(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the agent runs as root (kubeadm: IsPrivilegedUser)."""
+    user = os.geteuid()
+    if user == 0:
+        return []
+    message = f"the agent is running as UID {user} (requires root)"
+    return [Check("IsPrivilegedUser", "error", message, "systemctl edit kubefort-agent   # remove User=")]
+
+
+async def processors(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that a control-plane host has two CPUs (kubeadm: NumCPU)."""
+    found = len(os.sched_getaffinity(0))
+    if not spec.is_control_plane or found >= CONTROL_PLANE_CPUS:
+        return []
+    return [
+        Check(
+            "NumCPU",
+            "error",
+            f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})",
+            "add a CPU to the machine",
+        )
+    ]
+
+
+async def memory(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check the amount of memory: 1700 MB on a control-plane host (kubeadm: Mem)."""
+    found = facts.memory(host.root)
+    needed = CONTROL_PLANE_MEMORY if spec.is_control_plane else WORKER_MEMORY
+    if found >= needed:
+        return []
+    message = f"found {found // 10**6} MB of memory (requires {needed // 10**6} MB)"
+    return [Check("Mem", "error" if spec.is_control_plane else "warning", message, "add memory to the machine")]
+
+
+async def system(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check the kernel version and the cgroup controllers (kubeadm: SystemVerification)."""
+    found = []
+    release = platform.release()
+    version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
+    if version < OLDEST_KERNEL:
+        wanted = ".".join(map(str, OLDEST_KERNEL))
+        message = f"kernel {release} is too old (requires {wanted} or later)"
+        found.append(Check("SystemVerification", "error", message, "upgrade the kernel"))
+    missing = [name for name in CONTROLLERS if name not in _controllers(host.root)]
+    if missing:
+        found.append(
+            Check(
+                "SystemVerification",
+                "error",
+                f"missing cgroup controllers: {', '.join(missing)}",
+                "enable them on the kernel command line, for example with cgroup_enable=memory",
+            )
+        )
+    return found
+
+
+def _controllers(root: Path) -> set[str]:
+    version_2 = root / "sys/fs/cgroup/cgroup.controllers"
+    if version_2.exists():
+        return {*version_2.read_text().split()}
+    try:
+        rows = (root / "proc/cgroups").read_text().splitlines()[1:]
+    except OSError:
+        return set()
+    return {row.split()[0] for row in rows if row.split()[-1] == "1"}
+
+
+async def time_sync(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the clock is synchronized with NTP. The coordinator checks the clock skew."""
+    try:
+        output = await run("timedatectl", "show", "--property=NTPSynchronized", "--value", timeout=10)
+        if output.stdout.strip() == "yes":
+            return []
+        message = "timedatectl reports that the clock is not synchronized"
+    except CommandFailed:
+        message = "cannot check clock synchronization: timedatectl failed"
+    return [Check("TimeSync", "warning", message, f"{install_command(host, 'chrony')}   # or another NTP client")]
+
+
+async def swap_areas(host: Host, spec: NodeSpec) -> list[Check]:
+    """Warn about active swap. The next stage disables it, unless the kubelet may run with swap."""
+    areas = () if keeps_swap(spec.cluster) else swap.areas(host.root)
+    message, hint = (
+        f"swap is active on {', '.join(areas)} and will be disabled",
+        "to keep it, set kubelet.failSwapOn: false",
+    )
+    return [Check("Swap", "warning", message, hint)] if areas else []
+
+
+async def modules(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the required kernel modules are available. The next stage loads them."""
+    found = []
+    for name in (*MODULES, *proxy_modules(spec.cluster)):
+        if not kernel.has_module(name, host.root) and not await _can_load(name):
+            hint = install_command(host, "linux", **MODULE_PACKAGES)
+            found.append(Check(f"Module-{name}", "error", f"kernel module {name} not found", hint))
+    return found
+
+
+async def _can_load(name: str) -> bool:
+    try:
+        await run("modprobe", "--dry-run", "--", name, timeout=10)
+    except CommandFailed:
+        return False
+    return True
+
+
+CHECKS = {
+    "IsPrivilegedUser": privileges,
+    "NumCPU": processors,
+    "Mem": memory,
+    "SystemVerification": system,
+    "TimeSync": time_sync,
+    "Swap": swap_areas,
+    "Module": modules,
+}

@@ -1,0 +1,45 @@
+"""Check the ports that the components will listen on."""
+
+from __future__ import annotations
+
+import re
+
+from kubefort.kubeadm.ports import of_host
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+from kubefort.system.process import CommandFailed, run
+
+from kubefort_agent.system import Host
+from kubefort_agent.system.processes import listening
+
+
+async def free(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the ports are free (kubeadm: Port-NUMBER). The coordinator already listens on its own."""
+    taken = await listening(host.root)
+    wanted = [
+        port.number
+        for port in of_host(spec)
+        if port.protocol == "tcp" and port.owner not in ("coordinator", "node-ports")
+    ]
+    return [
+        Check(
+            f"Port-{port}",
+            "error",
+            f"port {port} is in use by {await _owner(port)}",
+            f"ss -ltnp 'sport = :{port}'   # find the process, then stop it",
+        )
+        for port in wanted
+        if port in taken
+    ]
+
+
+async def _owner(port: int) -> str:
+    try:
+        output = await run("ss", "-H", "-l", "-t", "-n", "-p", f"sport = :{port}", timeout=10)
+    except CommandFailed:
+        return "another process"
+    match = re.search(r'users:\(\("([^"]+)",pid=(\d+)', output.stdout)
+    return f"{match[1]} (process {match[2]})" if match else "another process"
+
+
+CHECKS = {"Port": free}

@@ -1,0 +1,59 @@
+"""Check that the container runtime is installed, serves CRI, and uses the same cgroup driver as kubelet."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from kubefort.kubeadm.names import components_of
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.components.kubelet import DEFAULTS
+from kubefort_agent.core.components.runtime import cgroup_driver as kubelets_cgroup_driver
+from kubefort_agent.system import Host, facts
+from kubefort_agent.system.packages import install_command
+
+_KUBELET_DRIVER = re.compile(r"^[^#\n]*--cgroup-driver[= ](\w+)", re.MULTILINE)
+
+
+async def runtime(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that containerd is running, if it is installed (kubeadm: CRI)."""
+    state = await host.systemd.show("containerd.service")
+    found = []
+    if state.exists and not state.running:
+        message = f"containerd.service is {state.active} and will be started"
+        found.append(Check("CRI", "warning", message, "systemctl enable --now containerd"))
+    return found
+
+
+async def cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that kubelet and containerd use the same cgroup driver. A mismatch kills pods later, under load."""
+    known = await facts.gather(host.root)
+    wanted, found = kubelets_cgroup_driver(Context(spec, known)), []
+    options = DEFAULTS.get(known.os_family, "/etc/default/kubelet")
+    if any(value != wanted for value in _KUBELET_DRIVER.findall(_read(host.path(options)))):
+        message = f"{options} sets a different cgroup driver for kubelet (containerd uses {wanted})"
+        hint = f"sed -Ei 's/--cgroup-driver[= ]\\w+//' {options}"
+        found.append(Check("CgroupDriver", "error", message, hint))
+    return found
+
+
+async def docker(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that Docker is installed if a component uses the docker run mode. The agent starts it if needed."""
+    names = [name for name in components_of(spec.node.role) if spec.cluster.component(name).run_mode == "docker"]
+    if not names or (await host.systemd.show("docker.service")).exists:
+        return []
+    message = f"docker.service not found, but run mode docker is set for {', '.join(names)}; bundles have no Docker"
+    return [Check("Docker", "error", message, install_command(host, "docker", debian="docker.io", el="docker-ce"))]
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+CHECKS = {"CRI": runtime, "CgroupDriver": cgroup_driver, "Docker": docker}

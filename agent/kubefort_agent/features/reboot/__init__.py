@@ -1,0 +1,1 @@
+"""Update the host's packages, and reboot it."""

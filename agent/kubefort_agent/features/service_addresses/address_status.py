@@ -1,0 +1,116 @@
+"""Poll kubefort-vip for the state of the Service addresses, and include it in the NodeStatus."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+from kubefort.kubeadm.run_modes import VIP, holds_service_addresses
+from kubefort.model import vip_services
+from kubefort.model.bounds import is_address
+from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check, ServiceAddressStatus
+from kubefort.model.vip_services import ServicesStatus
+
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.features.service_addresses.resources import usable_networks
+from kubefort_agent.system.network.conntrack import destinations_in_use
+from kubefort_agent.vip import client
+
+INTERVAL_S = 1.0
+_NETWORKS_INTERVAL_S = 30.0
+NOT_RESPONDING, DEGRADED = "ServiceAddressesNotServed", "ServiceAddressesDegraded"
+_GRACE_POLLS = 10
+"""kubefort-vip does not respond while it starts or restarts, and its peers get their specs at other times."""
+
+
+async def read_status(spec: NodeSpec, root: Path) -> ServiceAddressStatus | None:
+    """Return the host's report, or None if kubefort-vip does not respond with a valid status. Raises TimeoutError."""
+    document = await client.status(root / vip_services.SOCKET_PATH.relative_to("/"))
+    try:
+        status = msgspec.convert(document, ServicesStatus)
+    except msgspec.ValidationError:
+        return None
+    # An invalid address would make the coordinator refuse the whole NodeStatus.
+    known = {each.address for each in spec.service_addresses}
+    listed = {*status.held, *status.draining, *status.unable, *status.silent_peers} - known
+    if not document or not all(map(is_address, listed)):
+        return None
+    leaving = {each.address for each in spec.service_addresses if each.bgp}.intersection(status.draining)
+    handed_over = tuple(each for each in status.draining if each not in leaving)
+    return ServiceAddressStatus(
+        held=status.held,
+        draining=(*await _with_connections(spec, handed_over), *sorted(leaving)),
+        unable=status.unable,
+        conflicts=status.conflicts,
+        silent_peers=status.silent_peers,
+        key_ids=status.key_ids,
+        send_key_id=status.send_key_id,
+        warnings=status.warnings,
+    )
+
+
+async def _with_connections(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses that still have connections from other machines, or all of them if that is unknown."""
+    if not addresses:
+        return ()
+    # The connections of the host and its pods do not depend on the holder.
+    own = [each for each in (spec.node.address, spec.node.second_address, *spec.cluster.pod_subnets) if each]
+    try:
+        used = await asyncio.to_thread(destinations_in_use, addresses, own)
+    except OSError:
+        return addresses
+    return tuple(each for each in addresses if each in used)
+
+
+def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
+    """Return the host's own problems. The coordinator judges holders and conflicts, because it sees all hosts."""
+    hint = f"run `kfctl logs {VIP} --host HOST` to find the cause"
+    if status is None:
+        message = f"{VIP} does not respond, so this host can neither hold Service addresses nor update their routes"
+        return (Check(NOT_RESPONDING, "warning", message, hint),)
+    found = [Check(DEGRADED, "warning", warning, hint) for warning in status.warnings]
+    if status.silent_peers:
+        message = f"no advertisements for Service addresses arrive from {', '.join(status.silent_peers[:5])}"
+        hint = "check that those hosts are up, in this host's network, and that IP protocol 112 is allowed between them"
+        found.append(Check(DEGRADED, "warning", message, hint))
+    return tuple(found)
+
+
+class ServiceWatch:
+    def __init__(self, report: Report, spec: Callable[[], NodeSpec | None], root: Path) -> None:
+        self._report, self._spec, self._root = report, spec, root
+        self._bad_polls = 0
+        self._pool: ServiceLoadBalancer | None = None
+        self._networks_at = 0.0
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            await self.check(self._spec())
+            await asyncio.sleep(INTERVAL_S)
+
+    async def check(self, spec: NodeSpec | None) -> None:
+        self._report_networks(spec.cluster.service_load_balancer if spec else None)
+        status, found = None, tuple[Check, ...]()
+        if spec is not None and holds_service_addresses(spec):
+            timed_out = False
+            try:
+                status = await read_status(spec, self._root)
+            except TimeoutError:
+                timed_out = True
+            if self._report.grace.is_unknown(NOT_RESPONDING, ok=status is not None, timed_out=timed_out):
+                return  # the last report stays
+            found = problems(status)
+        self._bad_polls = self._bad_polls + 1 if found else 0
+        self._report.service_addresses(status)
+        self._report.warn("service addresses", found if self._bad_polls >= _GRACE_POLLS else ())
+
+    def _report_networks(self, pool: ServiceLoadBalancer | None) -> None:
+        if pool != self._pool or time.monotonic() >= self._networks_at:
+            self._pool, self._networks_at = pool, time.monotonic() + _NETWORKS_INTERVAL_S
+            self._report.service_networks(usable_networks(pool, self._root) if pool else None)

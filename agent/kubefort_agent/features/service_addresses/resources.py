@@ -1,0 +1,191 @@
+"""The Service addresses in the configuration of kubefort-vip, and the resource that writes them."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from kubefort.errors import InvalidInput, Unavailable
+from kubefort.kubeadm.run_modes import holds_service_addresses
+from kubefort.model import vip, vip_services
+from kubefort.model.service_addresses import (
+    ALL_NETWORKS,
+    AddressRange,
+    ServiceLoadBalancer,
+    parse_address,
+    parse_range,
+    pool_of,
+)
+from kubefort.model.spec import NodeSpec, VipKey
+from kubefort.model.vip_services import CONFIG_PATH, AnnouncedAddress, ServicesFile, SharedAddress
+from kubefort.system import files
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.components.network import vip_unit
+from kubefort_agent.core.resources import Resource, Secret
+from kubefort_agent.core.resources.file import difference
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.undo import Undo, WithdrawServiceAddresses
+from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.system import Host
+from kubefort_agent.system.network.interfaces import device_with, interface_of, on_subnets_of, subnets
+
+ADVERTISEMENT_HINT = "give the pools `mode: bgp`, or set a pool's `interface` to an interface that all hosts share"
+
+
+def service_keys(spec: NodeSpec) -> tuple[VipKey, ...]:
+    """Return the accepted keys, the one that this host signs with first."""
+    return (spec.service_key, *spec.other_service_keys) if spec.service_key else ()
+
+
+def canonical(address: str) -> str:
+    return str(parse_address(address))
+
+
+def services_file(spec: NodeSpec, secrets: dict[int, str], root: Path) -> ServicesFile:
+    """Build vip-services.json. `secrets` maps key ID → hexadecimal secret. Raises Unavailable without an interface.
+
+    An address in none of the host's subnets gets no interface, unless the pool names one: a host that answered for it
+    in the wrong network would keep it from a host in the right one.
+    """
+    pool, own = spec.cluster.service_load_balancer or ServiceLoadBalancer(()), _own_interface(spec, root)
+    shared = [each for each in spec.service_addresses if not each.bgp]
+    interfaces = on_subnets_of([each.address for each in shared], root)
+    announced = tuple(
+        AnnouncedAddress(
+            address=canonical(each.address),
+            local=bool(each.health_check_node_port),
+            leaving=not each.candidates,
+            peers=tuple(canonical(peer) for peer in each.peers if (":" in peer) == (":" in each.address)),
+        )
+        for each in spec.service_addresses
+        if each.bgp
+    )
+    keys = tuple(vip.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
+    return ServicesFile(
+        interface=own,
+        source=canonical(spec.node.address),
+        second_address=spec.node.second_address and canonical(spec.node.second_address),
+        vrid=pool.vrid,
+        unresponsive_s=float(spec.cluster.failover.reset_after_seconds),
+        auth=vip.VipAuth(mode="enforce", keys=keys, send_key_id=service_keys(spec)[0].id),
+        addresses=tuple(
+            SharedAddress(
+                address=canonical(each.address),
+                interface=_named_interface(pool, each.address) or (own if own in found else next(iter(found), "")),
+                candidates=_nodes(spec, each.candidates),
+                draining=_nodes(spec, each.draining),
+                revision=each.revision,
+                local=bool(each.health_check_node_port),
+            )
+            for each, found in zip(shared, interfaces, strict=True)
+        ),
+        announced=announced or msgspec.UNSET,
+    )
+
+
+def _named_interface(settings: ServiceLoadBalancer, address: str) -> str:
+    pool = pool_of(settings, address)
+    return (pool or settings).interface
+
+
+def usable_networks(settings: ServiceLoadBalancer, root: Path) -> tuple[str, ...]:
+    """Return the CIDRs whose addresses `services_file` gives an interface that exists, as far as a pool has any."""
+    pools = [pool for pool in settings.all_pools if pool.mode == "layer2"]
+    named = [pool for pool in pools if pool.interface and (root / "sys/class/net" / pool.interface).exists()]
+    if len(named) == len(pools):
+        return ALL_NETWORKS if pools else ()
+    ranges = [parse_range(each) for pool in pools if not pool.interface for each in pool.addresses]
+    own = {route.network: AddressRange(route.network[0], route.network[-1]) for route in subnets(root)}
+    found = sorted(str(network) for network, whole in own.items() if any(map(whole.overlaps, ranges)))
+    for first, last in (parse_range(each) for pool in named for each in pool.addresses):
+        found += map(str, ipaddress.summarize_address_range(first, last))
+    return tuple(found[:256])  # the limit of NodeStatus.service_networks
+
+
+def _nodes(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Leave out nodes of the other IP family. Probes keep them from holding an address together with this host."""
+    return tuple(canonical(each) for each in addresses if (":" in each) == (":" in spec.node.address))
+
+
+def _own_interface(spec: NodeSpec, root: Path) -> str:
+    try:
+        return interface_of(spec.node.address, root)
+    except Unavailable as error:
+        # A subnet disappears while its link is down.
+        with contextlib.suppress(InvalidInput):
+            if (before := vip_services.load(root / CONFIG_PATH.relative_to("/"))) and before.interface != "lo":
+                return before.interface
+        if (pool := spec.cluster.service_load_balancer) and pool.named_interface:
+            return pool.named_interface
+        # The address is on lo, or is a /32. BGP needs no advertisements between the hosts.
+        if all(each.bgp for each in spec.service_addresses) and (device := device_with(spec.node.address)):
+            return device
+        raise Unavailable(error.message, ADVERTISEMENT_HINT) from error
+
+
+@dataclass(frozen=True)
+class ServiceAnnouncements(Resource):
+    """The routes that kubefort-vip writes for the addresses of BGP pools. The agent only cleans up after it."""
+
+    @property
+    def key(self) -> str:
+        return "Service announcements"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        return ()
+
+    async def apply(self, host: Host) -> None:
+        return
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (WithdrawServiceAddresses(),)
+
+
+@dataclass(frozen=True)
+class ServicesConfig(Resource):
+    """/etc/kubefort/vip-services.json. The keys are read from the cached files that earlier Secret resources write."""
+
+    spec: NodeSpec
+
+    @property
+    def key(self) -> str:
+        return "Service addresses"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (CONFIG_PATH,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        try:
+            content = self._content(host)
+        except FileNotFoundError as error:
+            return (f"{CONFIG_PATH}: {error.filename} is missing",)
+        return difference(host.path(CONFIG_PATH), CONFIG_PATH, content, 0o600, secret=True)
+
+    async def apply(self, host: Host) -> None:
+        files.write(host.path(CONFIG_PATH), self._content(host), 0o600)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RestoreFile(str(CONFIG_PATH)), RestoreFile(str(vip_services.FORWARDING_PATH)))
+
+    def _content(self, host: Host) -> bytes:
+        keys = service_keys(self.spec)
+        secrets = {key.id: host.path(CACHE_DIRECTORY / key.secret).read_bytes().hex() for key in keys}
+        return msgspec.json.encode(services_file(self.spec, secrets, host.root)) + b"\n"
+
+
+def service_addresses(context: Context) -> Iterator[Resource]:
+    """Yield the keys and the configuration of the Service addresses, and the unit if the virtual IP has not."""
+    spec = context.spec
+    if holds_service_addresses(spec):
+        yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in service_keys(spec))
+        if any(each.bgp for each in spec.service_addresses):
+            yield ServiceAnnouncements()
+        yield ServicesConfig(spec)
+        if not spec.vips:
+            yield vip_unit(context)

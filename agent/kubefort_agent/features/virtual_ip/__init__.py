@@ -1,0 +1,1 @@
+"""Configure and observe the API's virtual IP, which kubefort-vip holds."""

@@ -1,0 +1,184 @@
+"""The configuration file of kubefort-vip on a control-plane host, and the resource that writes it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import canonical, host_port, local_api
+from kubefort.kubeadm.flags import local_etcd
+from kubefort.kubeadm.names import BALANCERS
+from kubefort.model import vip as vipfile
+from kubefort.model.bgp import peers_of
+from kubefort.model.cluster import VirtualIP
+from kubefort.model.spec import NodeSpec
+from kubefort.system import files
+from kubefort.system.paths import PKI
+
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.components.network import vip_unit
+from kubefort_agent.core.resources import Resource, Secret
+from kubefort_agent.core.resources.file import difference
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.undo import LeaveVipGroup, Undo
+from kubefort_agent.core.resources.undo_files import RestoreFile
+from kubefort_agent.features.service_addresses.resources import service_addresses
+from kubefort_agent.system import Host
+from kubefort_agent.system.network.interfaces import interface_of, on_subnet_of, on_subnets_of
+
+HIGHEST_PRIORITY = 254
+
+BALANCED_FALL = 4
+"""Consecutive failed checks, each on a new connection, that point to the load balancer rather than one API server."""
+
+
+def interfaces(spec: NodeSpec, vip: VirtualIP, root: Path) -> tuple[str, str]:
+    """Return the interface for the virtual IP, and the one for VRRP ("" if it is the same).
+
+    VRRP always runs between the hosts' advertise addresses, even if the virtual IP is in another of their networks.
+    Raises Unavailable if the host has no suitable interface yet.
+    """
+    own, subnets = on_subnet_of(spec.node.address, root), on_subnet_of(vip.address.partition("/")[0], root)
+    if not own or not (vip.interface or subnets):
+        # A subnet disappears while its link is down. That must not move the address to another network.
+        with contextlib.suppress(InvalidInput):
+            before = vipfile.load(root / vipfile.CONFIG_PATH.relative_to("/"))
+            if vip.interface in ("", before.interface):
+                return before.interface, before.vrrp_interface
+    if vip.interface:
+        return vip.interface, own[0] if own and vip.interface not in own else ""
+    first = interface_of(spec.node.address, root)
+    return (first, "") if not subnets or (subnets[0] in own and first in subnets) else (subnets[0], first)
+
+
+def vip_file(
+    spec: NodeSpec, vip: VirtualIP, interface: str, secrets: dict[int, str], vrrp_interface: str = ""
+) -> vipfile.VipFile:
+    """Build vip.json. `secrets` maps key ID → hexadecimal secret. Close priorities make planned moves fast.
+
+    The preferred holder has the highest priority and is the only host that preempts: it takes the address from a
+    running holder, which releases it on receiving the advertisement.
+    """
+    control_planes = spec.control_planes()
+    order = sorted((node.name for node in control_planes), key=lambda name: (name != spec.vip_holder, name))
+    rank = order.index(spec.node.name)
+    peers = tuple(node.address for node in control_planes if node.name != spec.node.name)
+    length = "128" if ":" in vip.address else "32"
+    addresses = sorted({each.address for each in (vip, *spec.other_vips)})
+    return vipfile.VipFile(
+        interface=interface,
+        vrrp_interface=vrrp_interface,
+        addresses=tuple(each if "/" in each else f"{each}/{length}" for each in addresses),
+        vrid=vip.vrid,
+        other_vrids=tuple(sorted({each.vrid for each in spec.other_vips} - {vip.vrid})),
+        priority=HIGHEST_PRIORITY - rank,
+        source=spec.node.address,
+        peers=peers if vip.transport == "unicast" else (),
+        interval_ms=vip.interval_ms,
+        preempt=spec.node.name == spec.vip_holder,
+        auth=vip_auth(spec, secrets),
+        health=vip_health(spec),
+    )
+
+
+def anycast_file(spec: NodeSpec, root: Path) -> vipfile.AnycastFile:
+    """Build vip.json for `vip.mode: bgp`."""
+    addresses = tuple(dict.fromkeys(canonical(each.address) for each in spec.vips))
+    neighbours = (spec.node.address, *addresses, *(peer.address for peer in peers_of(spec.cluster.bgp, spec.node)))
+    return vipfile.AnycastFile(
+        mode="bgp",
+        addresses=addresses,
+        source=canonical(spec.node.address),
+        peers=tuple(canonical(node.address) for node in spec.control_planes() if node.name != spec.node.name),
+        interfaces=tuple(sorted({name for names in on_subnets_of(neighbours, root) for name in names})),
+        health=vip_health(spec),
+        leaving=spec.vip_leaving and len(spec.control_planes()) > 1,
+    )
+
+
+def vip_health(spec: NodeSpec) -> vipfile.VipHealth:
+    """Return a health check that follows the clients' path: through the load balancer, once clients use it."""
+    cluster = spec.cluster
+    move, reset = cluster.failover.move_after_seconds, cluster.failover.reset_after_seconds
+    own_etcd = not cluster.external_etcd and "etcd-servers" not in cluster.component("kube-apiserver").extra_args
+    direct = vipfile.VipHealth(
+        url=f"{local_api(spec.node)}/readyz",
+        ca_file=f"{PKI}/ca.crt",
+        ca_digest=spec.secrets.get("pki/ca.crt", ""),
+        move_after_s=move,
+        reset_after_s=reset,
+        etcd=local_etcd(cluster, spec.node.address) if own_etcd else None,
+    )
+    if spec.balancer is None or cluster.load_balancer not in BALANCERS:
+        return direct
+    # The load balancer first gets the time to avoid a slow API server, and a retry must not wait long for that server.
+    return msgspec.structs.replace(
+        direct,
+        url=f"https://{host_port(spec.node.address, spec.balancer.port)}/readyz",
+        server_name="kubernetes",
+        retry_timeout_ms=2000,
+        fall=BALANCED_FALL,
+        move_after_s=2 * move,
+        reset_after_s=move + reset,
+        etcd=None,
+    )
+
+
+def vip_auth(spec: NodeSpec, secrets: dict[int, str]) -> vipfile.VipAuth:
+    """Return the authentication settings for advertisements; authentication is off if there are no keys."""
+    if not secrets:
+        return vipfile.VipAuth()
+    keys = tuple(vipfile.VipKey(id=number, secret=secret) for number, secret in sorted(secrets.items()))
+    sent = None if spec.vip_auth == "receive-only" else spec.vip_send_key or spec.vip_keys[-1].id
+    return vipfile.VipAuth(mode=spec.vip_auth, keys=keys, send_key_id=sent)
+
+
+@dataclass(frozen=True)
+class VipConfig(Resource):
+    """/etc/kubefort/vip.json. The keys are read from the cached files that earlier Secret resources write."""
+
+    spec: NodeSpec
+    vip: VirtualIP
+
+    @property
+    def key(self) -> str:
+        return "virtual IP"
+
+    @property
+    def watched(self) -> tuple[Path, ...]:
+        return (vipfile.CONFIG_PATH,)
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        try:
+            content = self._content(host)
+        except FileNotFoundError as error:
+            return (f"{vipfile.CONFIG_PATH}: {error.filename} is missing",)
+        return difference(host.path(vipfile.CONFIG_PATH), vipfile.CONFIG_PATH, content, 0o600, secret=True)
+
+    async def apply(self, host: Host) -> None:
+        files.write(host.path(vipfile.CONFIG_PATH), self._content(host), 0o600)
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (RestoreFile(str(vipfile.CONFIG_PATH)), LeaveVipGroup())
+
+    def _content(self, host: Host) -> bytes:
+        if self.vip.mode == "bgp":
+            return vipfile.encode(anycast_file(self.spec, host.root))
+        secrets = {key.id: host.path(CACHE_DIRECTORY / key.secret).read_bytes().hex() for key in self.spec.vip_keys}
+        interface, vrrp = interfaces(self.spec, self.vip, host.root)
+        return vipfile.encode(vip_file(self.spec, self.vip, interface, secrets, vrrp))
+
+
+def virtual_ip(context: Context) -> Iterator[Resource]:
+    """Yield the keys, the configuration and the unit of kubefort-vip. Each needs the ones before it."""
+    spec = context.spec
+    if spec.vips and spec.reaches("node"):
+        yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
+        yield VipConfig(spec, spec.vips[0])
+        yield vip_unit(context)
+    # After the unit of the API's address, so that no failure here can keep that from starting.
+    yield from service_addresses(context)

@@ -1,1 +1,0 @@
-"""The reconcile loop, which makes a host match its NodeSpec, and the health checks."""

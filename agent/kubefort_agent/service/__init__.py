@@ -1,1 +1,0 @@
-"""The agent as a systemd service: its connection to the coordinator, its client certificate and its main loop."""

@@ -1,0 +1,187 @@
+"""Gather the host facts that affect the desired state, and the facts that the agent reports."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import os
+import platform
+import re
+import shutil
+import socket
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psutil
+from kubefort.kubeadm.addresses import network_of
+from kubefort.model.status import Facts
+
+from kubefort_agent.system import processes
+from kubefort_agent.system.network import interfaces
+from kubefort_agent.system.runtimes import containerd_config, installations
+
+CAP_SYS_RESOURCE = 24
+
+_CNI_DIRECTORIES = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
+_PACKAGE_MANAGERS = {"zypper": "suse", "dnf": "el", "pacman": "arch", "dpkg": "debian"}
+"""In the order of asking: other distributions often have dpkg installed, to build packages."""
+
+
+@dataclass(frozen=True)
+class HostFacts:
+    """Properties of a host that affect its desired state.
+
+    Attributes:
+        cgroup_driver: "systemd" or "cgroupfs". kubelet and the container runtime must both use it.
+        cgroup_version: 1 or 2.
+        containerd_version: For example "1.7.24". Empty if containerd is not installed.
+        containerd_socket: The path of containerd's socket.
+        containerd_certs_dir: The directory in which containerd looks for HOST/hosts.toml (registry `config_path`).
+        os_family: "debian", "el", "suse", "arch" or "unknown".
+        cni_bin_dir: The directory of the CNI plugins.
+        oom_restricted: Whether processes cannot lower oom_score_adj (no CAP_SYS_RESOURCE).
+        runtime: Who installed each part of the container runtime. `gather` describes only the host's own parts;
+            see kubefort_agent.core.components.bundled_runtime.planned_facts.
+        memory: The size of the memory in bytes.
+        selinux: Whether SELinux is enabled, in enforcing or permissive mode.
+    """
+
+    cgroup_driver: str = "systemd"
+    cgroup_version: int = 2
+    containerd_version: str = ""
+    containerd_socket: str = "/run/containerd/containerd.sock"
+    containerd_certs_dir: str = "/etc/containerd/certs.d"
+    os_family: str = "debian"
+    cni_bin_dir: str = "/opt/cni/bin"
+    oom_restricted: bool = False
+    runtime: installations.Installed = field(default_factory=installations.Installed)
+    cpus: int = 2
+    memory: int = 2**31
+    selinux: bool = False
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
+
+
+def os_release(root: Path = Path("/")) -> dict[str, str]:
+    """Return the fields of /etc/os-release."""
+    fields = {}
+    for line in (_read(root / "etc/os-release") or _read(root / "usr/lib/os-release")).splitlines():
+        name, equals, value = line.partition("=")
+        if equals:
+            fields[name.strip()] = value.strip().strip("\"'")
+    return fields
+
+
+def os_family(release: dict[str, str]) -> str:
+    """Return the distribution family for the ID and ID_LIKE fields of os-release, or else by the package manager."""
+    words = {release.get("ID", ""), *release.get("ID_LIKE", "").split()}
+    families = {
+        "debian": {"debian", "ubuntu"},
+        "el": {"rhel", "fedora", "centos", "rocky", "almalinux", "ol"},
+        "suse": {"suse", "opensuse", "sles"},
+        "arch": {"arch"},
+    }
+    named = (family for family, names in families.items() if words & names)
+    by_tool = (family for tool, family in _PACKAGE_MANAGERS.items() if shutil.which(tool))
+    return next(itertools.chain(named, by_tool), "unknown")
+
+
+def cgroup_version(root: Path = Path("/")) -> int:
+    return 2 if (root / "sys/fs/cgroup/cgroup.controllers").exists() else 1
+
+
+def _cgroup_driver(version: int, root: Path) -> str:
+    """Choose cgroupfs on cgroup v1, because systemd may not own every controller mount (as in a container)."""
+    return "systemd" if version == 2 and (root / "run/systemd/system").is_dir() else "cgroupfs"
+
+
+def _oom_restricted(root: Path) -> bool:
+    match = re.search(r"^CapBnd:\s*([0-9a-f]+)", _read(root / "proc/self/status"), re.MULTILINE)
+    return match is not None and not int(match[1], 16) >> CAP_SYS_RESOURCE & 1
+
+
+async def gather(root: Path = Path("/")) -> HostFacts:
+    """Gather the facts of the host whose file system is at `root`."""
+    version = cgroup_version(root)
+    directories = [directory for directory in _CNI_DIRECTORIES if not (root / directory.lstrip("/")).is_symlink()]
+    cni = next(
+        (directory for directory in directories if (root / directory.lstrip("/") / "bridge").exists()),
+        _CNI_DIRECTORIES[0],
+    )
+    return HostFacts(
+        cgroup_driver=_cgroup_driver(version, root),
+        cgroup_version=version,
+        containerd_version=await installations.own_containerd_version(),
+        containerd_socket=containerd_config.locations(root).socket,
+        containerd_certs_dir=await containerd_config.certs_directory(root),
+        selinux=(root / "sys/fs/selinux/enforce").exists(),
+        os_family=os_family(os_release(root)),
+        cni_bin_dir=installations.own_cni_directory(root) or cni,
+        oom_restricted=_oom_restricted(root),
+        runtime=installations.installed(root),
+        cpus=os.cpu_count() or 1,
+        memory=memory(root),
+    )
+
+
+def memory(root: Path) -> int:
+    """Return the size of the memory in bytes, or 0 if it is unknown."""
+    with contextlib.suppress(OSError), processes.procfs(root):
+        return psutil.virtual_memory().total
+    return 0
+
+
+def addresses() -> tuple[str, ...]:
+    """Return the addresses of the host's interfaces, except loopback and IPv6 link-local ones, or () if unknown."""
+    with contextlib.suppress(OSError):
+        assigned = itertools.chain(*psutil.net_if_addrs().values())
+        found = dict.fromkeys(each.address for each in assigned if each.family in (socket.AF_INET, socket.AF_INET6))
+        return tuple(each for each in found if "%" not in each and not ipaddress.ip_address(each).is_loopback)
+    return ()
+
+
+def networks(root: Path, address: str) -> tuple[str, ...]:
+    """Return the subnets of the host's `addresses` as CIDRs, or () if unknown. A single address is no subnet.
+
+    If none contains the advertise address, as with a /32, the on-link routes follow: they say who the neighbors are.
+    """
+    found: dict[str, None] = {}
+    with contextlib.suppress(OSError):
+        for each in itertools.chain(*psutil.net_if_addrs().values()):
+            if each.family in (socket.AF_INET, socket.AF_INET6) and each.netmask and "%" not in each.address:
+                length = int(ipaddress.ip_address(each.netmask)).bit_count()
+                network = ipaddress.ip_network((each.address, length), strict=False)
+                if length < network.max_prefixlen and not network.is_loopback:
+                    found[str(network)] = None
+    if address and not network_of(address, found):
+        routes = sorted((route.network for route in interfaces.subnets(root)), key=lambda route: -route.prefixlen)
+        found |= dict.fromkeys(str(route) for route in routes if not (route.is_link_local or route.is_multicast))
+    return tuple(found)
+
+
+def report(root: Path, address: str) -> Facts:
+    """Return the facts for the node status. `address` is the host's advertise address."""
+    return Facts(
+        hostname=socket.gethostname(),
+        machine_id=_read(root / "etc/machine-id").strip(),
+        address=address,
+        # The list is cut if it is long, as with IPVS, which assigns each Service's address to the host.
+        addresses=interfaces.lasting_first(addresses(), address, root),
+        product_uuid=_read(root / "sys/class/dmi/id/product_uuid").strip(),
+        os=os_release(root).get("PRETTY_NAME", ""),
+        kernel=platform.release(),
+        architecture=platform.machine(),
+        cpus=len(os.sched_getaffinity(0)),
+        memory=memory(root),
+        cgroup_version=cgroup_version(root),
+        time=time.time(),
+        cri_socket=containerd_config.locations(root).socket,
+        networks=networks(root, address),
+    )

@@ -1,0 +1,115 @@
+"""The host as resources see it: a file system root, system interfaces, and data from the coordinator."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from kubefort.errors import Unavailable
+from kubefort.model.spec import Artifact, NodeSpec
+from kubefort.system.paths import ROUTED_NEIGHBORS, ROUTES
+
+from kubefort_agent.system.network.neighbors import Neighbors
+from kubefort_agent.system.network.route_file import RouteFile
+from kubefort_agent.system.network.routes import Routes
+from kubefort_agent.system.pki import Pki
+from kubefort_agent.system.runtimes.containerd import Containerd
+from kubefort_agent.system.systemd import Systemd
+
+T = TypeVar("T")
+
+
+def not_reached(what: str) -> Unavailable:
+    return Unavailable(
+        f"cannot fetch {what}: the coordinator is unreachable",
+        "run `journalctl -u kubefort-agent -n 20` to see the cause; the agent retries automatically",
+    )
+
+
+class CoordinatorSource:
+    """Data from the coordinator. Methods raise Unavailable if it is unreachable, and always in this base class."""
+
+    async def secret(self, name: str) -> bytes:
+        """Return the secret with this name, for example pki/ca.crt."""
+        raise not_reached(f"the secret {name}")
+
+    async def sign(self, name: str, request: str) -> str:
+        """Sign a CSR (PEM) for this host's certificate `name`, and return the certificate (PEM)."""
+        raise not_reached(f"the certificate {name}")
+
+    async def artifact(self, artifact: Artifact) -> Path:
+        """Return the local path of the artifact, downloaded and verified."""
+        raise not_reached(f"the artifact {artifact.name}")
+
+    def forget(self, artifact: Artifact) -> None:
+        """Delete the cached artifact after its content has been installed."""
+
+
+@dataclass
+class Host:
+    """A host and its system interfaces.
+
+    Attributes:
+        root: The prefix of every path, so that tests never touch the real system.
+        check_cache: For each key, the change token at which an expensive check last passed.
+        current_spec: Returns the spec that the coordinator has sent on the open connection, or None if there is none.
+        event: Emits a warning event with a reason, a message and lines of detail.
+    """
+
+    root: Path = Path("/")
+    source: CoordinatorSource = field(default_factory=CoordinatorSource)
+    systemd: Systemd = field(default_factory=Systemd)
+    containerd: Containerd = field(default_factory=Containerd)
+    routes: Routes = field(default_factory=Routes)
+    pki: Pki = field(default_factory=Pki)
+    check_cache: dict[str, object] = field(default_factory=dict)
+    current_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
+    event: Callable[[str, str, tuple[str, ...]], None] = field(default=lambda *_: None)
+
+    def __post_init__(self) -> None:
+        self.containerd.root = self.root
+
+    @functools.cached_property
+    def route_file(self) -> RouteFile:
+        """The cluster's route table, read on first use."""
+        return RouteFile(self.path(ROUTES))
+
+    @functools.cached_property
+    def neighbors(self) -> Neighbors:
+        """Which hosts on this host's links are behind a router, read on first use."""
+        return Neighbors(self.path(ROUTED_NEIGHBORS))
+
+    def path(self, path: Path | str) -> Path:
+        """Return an absolute host path, prefixed with `root`."""
+        return _join(self.root, str(path))
+
+    def resolve(self, path: Path) -> Path:
+        """Like `path`, but follow one symlink, such as kubelet's PEM file. The link target is a host path."""
+        local = self.path(path)
+        return self.path(os.readlink(local)) if local.is_symlink() else local
+
+    async def cached_check(
+        self, key: str, token: object, check: Callable[[], Awaitable[tuple[T, ...]]]
+    ) -> tuple[T, ...]:
+        """Return the problems that `check` finds. Skip it if it last passed with the same `token` (unless None)."""
+        if token is not None and self.check_cache.get(key) == token:
+            return ()
+        problems = await check()
+        if not problems:
+            self.check_cache[key] = token
+        return problems
+
+    def clear_caches(self) -> None:
+        """Discard the state that the system interfaces have cached."""
+        self.systemd.clear_cache()
+        self.containerd.clear_cache()
+
+
+@functools.lru_cache(1024)
+def _join(root: Path, path: str) -> Path:
+    """Join the paths. Cached because the same paths are checked repeatedly, and a Path caches its parsed parts."""
+    return root / path.lstrip("/")

@@ -1,0 +1,1 @@
+"""Adapters to the kubelet's files."""

@@ -1,0 +1,53 @@
+"""Read the kubelet's manifest directory as the kubelet does: every file whose name does not start with a dot."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import yaml
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.model.spec import NodeSpec
+from kubefort.system.paths import MANIFESTS
+
+from kubefort_agent.system.unit_files import read
+
+_MALFORMED = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, RecursionError, StopIteration)
+
+
+def own_pods(spec: NodeSpec) -> tuple[str, ...]:
+    """Return the components that Kubefort runs on the host. In any run mode, a pod of that name would compete."""
+    names = CONTROL_PLANE_COMPONENTS if spec.is_control_plane else ()
+    local = (name for name in names if name != "etcd" or not spec.cluster.external_etcd)
+    return (*local, *((spec.balancer.kind,) if spec.balancer else ()))
+
+
+def duplicates(root: Path, spec: NodeSpec) -> Iterator[str]:
+    """Describe each other file that defines the pod of one of `own_pods`. The kubelet runs either definition."""
+    names = own_pods(spec)
+    usual = {f"{name}.yaml" for name in names}
+    for file in sorted((root / MANIFESTS.relative_to("/")).glob("[!.]*")) if names else ():
+        text = "" if file.name in usual else read(root, MANIFESTS / file.name)
+        for name in names:
+            if name in text and _pod(text, name):
+                yield f"{MANIFESTS / file.name} also defines the static pod {name}, and the kubelet may run that copy"
+
+
+def arguments(root: Path, name: str) -> list[str] | None:
+    """Return the component's arguments in its manifest, without the binary, or None if there is no valid manifest."""
+    with contextlib.suppress(*_MALFORMED):
+        containers = _pod(read(root, MANIFESTS / f"{name}.yaml"), name)["spec"]["containers"]
+        own = next((each for each in containers if each["name"] == name), containers[0])
+        return [*map(str, (*(own.get("command") or [name]), *(own.get("args") or ())))][1:]
+    return None
+
+
+def _pod(text: str, name: str) -> Any:
+    """Return the first document if it is the pod `name` in kube-system, and otherwise None."""
+    with contextlib.suppress(*_MALFORMED):
+        pod = next(yaml.safe_load_all(text))
+        if (pod["kind"], pod["metadata"]["name"], pod["metadata"].get("namespace")) == ("Pod", name, "kube-system"):
+            return pod
+    return None

@@ -1,0 +1,1 @@
+"""Adapters to the kernel's network stack."""

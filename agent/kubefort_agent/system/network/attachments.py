@@ -1,0 +1,101 @@
+"""Read how the running pods are attached to the pod network, and open sockets as if in one of them.
+
+The source is the result that libcni caches for every network plugin (libcni/api.go, cachedInfo).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import ipaddress
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from kubefort.system import files, syscalls
+
+from kubefort_agent.system.host import Host
+from kubefort_agent.system.network.pod_networks import RESULTS
+from kubefort_agent.system.runtimes.containerd import NAMESPACE, TASKS
+from kubefort_agent.system.runtimes.containerd_config import locations
+
+INTERFACE = "eth0"
+_CLONE_NEWNET = 0x40000000
+
+
+@dataclass(frozen=True)
+class Attachment:
+    """A pod's sandbox in a network.
+
+    Attributes:
+        result: The Result of the CNI specification.
+        port_mappings: The pod's host ports, as the runtime passed them to the plugins.
+        nameservers, searches: The content of the pod's resolv.conf.
+    """
+
+    network: str
+    sandbox: str
+    namespace: str
+    name: str
+    addresses: tuple[ipaddress.IPv4Interface | ipaddress.IPv6Interface, ...]
+    result: dict[str, Any]
+    port_mappings: tuple[Any, ...]
+    nameservers: tuple[str, ...]
+    searches: tuple[str, ...]
+
+    @property
+    def host_devices(self) -> list[dict[str, str]]:
+        """The name and MAC address of each device outside the pod. A bridge comes first."""
+        return [each for each in self.result.get("interfaces") or () if not each.get("sandbox")]
+
+
+def running(host: Host) -> list[Attachment]:
+    """Return the attachments of the running sandboxes. Starts no process, and reads each file only once."""
+    names = [name for name in files.visible(host.path(RESULTS)) if name.endswith(f"-{INTERFACE}")]
+    tasks = host.containerd.tasks() if names else set()
+    found = []
+    for name in (name for name in names if name.rsplit("-", 2)[-2] in tasks):
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):  # torn, or just deleted
+            found.append(_read(host.path(RESULTS) / name))
+    return found
+
+
+@functools.lru_cache(256)
+def _read(path: Path) -> Attachment:
+    cached = json.loads(path.read_bytes())
+    pod, given = dict(cached["cniArgs"]), cached.get("capabilityArgs") or {}
+    dns = {key.lower(): tuple(value or ()) for key, value in (given.get("dns") or {}).items()}
+    return Attachment(
+        cached["networkName"],
+        cached["containerId"],
+        pod["K8S_POD_NAMESPACE"],
+        pod["K8S_POD_NAME"],
+        tuple(ipaddress.ip_interface(each["address"]) for each in cached["result"]["ips"]),
+        cached["result"],
+        tuple(given.get("portMappings") or ()),
+        dns.get("servers", ()),
+        dns.get("searches", ()),
+    )
+
+
+def namespace_of(host: Host, pod: Attachment) -> Path:
+    """Return the file of the pod's network namespace. Not every plugin reports it. Raises OSError."""
+    if named := next((each["sandbox"] for each in pod.result.get("interfaces") or () if each.get("sandbox")), ""):
+        return host.path(named)
+    task = host.path(locations(host.root).state) / TASKS / NAMESPACE / pod.sandbox
+    return host.path("/proc") / (task / "init.pid").read_text().strip() / "ns/net"
+
+
+def open_socket(namespace: Path, family: int, kind: int) -> socket.socket:
+    """Return a non-blocking socket that belongs to a network namespace. Raises OSError."""
+
+    def create() -> socket.socket:
+        with namespace.open("rb") as file:
+            syscalls.setns(file.fileno(), _CLONE_NEWNET)
+        return socket.socket(family, kind | socket.SOCK_NONBLOCK)
+
+    with ThreadPoolExecutor(1) as thread:  # only this thread changes its namespace, and then it ends
+        return thread.submit(create).result()

@@ -1,0 +1,304 @@
+"""Manage containerd images and containers in the Kubernetes namespace, using ctr."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+
+from kubefort.errors import KubefortError
+from kubefort.system import files
+from kubefort.system.paths import CONTAINERD_RECORDS
+from kubefort.system.process import CommandFailed, Output, run
+
+from kubefort_agent.system import processes
+from kubefort_agent.system.fingerprint import fingerprint
+from kubefort_agent.system.runtimes.containerd_config import (
+    SNAPSHOTTER,
+    certs_directory,
+    command,
+    current,
+    installed_version,
+    locations,
+)
+
+NAMESPACE = "k8s.io"
+BLOBS = "io.containerd.content.v1.content/blobs"
+TASKS = "io.containerd.runtime.v2.task"
+PINNED = "io.cri-containerd.pinned=pinned"
+DURABLE = "kubefort.io/import=durable"
+"""Label of an image that is fully synced to disk. PINNED is not enough: containerd pins the sandbox image itself."""
+
+_PROXY = re.compile(r"(https?|no)_proxy$", re.IGNORECASE)
+
+
+def full_reference(ref: str) -> str:
+    """Return the reference as containerd stores it, with Docker's defaults for the registry and tag.
+
+    A digest replaces the tag, as in the CRI plugin's lookup.
+    """
+    name, at, digest = ref.partition("@")
+    if at and ":" in name.rsplit("/", 1)[-1]:
+        ref = f"{name.rpartition(':')[0]}@{digest}"
+    first, slash, _ = ref.partition("/")
+    if not slash:
+        ref = f"docker.io/library/{ref}"
+    elif "." not in first and ":" not in first and first != "localhost":
+        ref = f"docker.io/{ref}"
+    return ref if ":" in ref.rsplit("/", 1)[-1] or "@" in ref else f"{ref}:latest"
+
+
+class Containerd:
+    """A containerd client that caches the image list. It finds containerd through the configuration below `root`."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self.root = root
+        self._images: dict[str, bool] | None = None
+        self._digests: dict[str, str] = {}
+        self._list_lock = asyncio.Lock()
+        self._interrupted: set[str] = set()
+        self._cleanup_lock = asyncio.Lock()
+        self._leases_checked = False
+        self._cache_epoch = 0
+
+    def clear_cache(self) -> None:
+        """Discard the cached image list. A listing in progress is also discarded, because it may be stale."""
+        self._images = None
+        self._cache_epoch += 1
+
+    async def version(self) -> str:
+        """Return the version of the binary that containerd.service starts, or "" if there is none."""
+        return await installed_version(command(self.root).binary)
+
+    def change_token(self, root: Path = Path("/")) -> tuple[int, ...] | None:
+        """Return a value that changes whenever the image list may have changed, or None if that cannot be detected."""
+        return fingerprint(root / locations(root).root.lstrip("/") / CONTAINERD_RECORDS)
+
+    async def images(self) -> dict[str, bool]:
+        """Map each image reference to whether the image is synced to disk and pinned against garbage collection."""
+        async with self._list_lock:
+            while self._images is None:
+                epoch = self._cache_epoch
+                rows = [line.split() for line in (await self._ctr("images", "ls", timeout=60)).splitlines()[1:]]
+                if epoch != self._cache_epoch:
+                    continue
+                self._images = {row[0]: {PINNED, DURABLE} <= {*row[-1].split(",")} for row in rows if row}
+                self._digests = {row[0]: row[2] for row in rows if len(row) > 2}
+            return self._images
+
+    async def damaged(self, ref: str, root: Path = Path("/")) -> bool:
+        """Return whether the manifest or configuration of a listed image is missing or corrupt on disk."""
+        await self.images()
+        blobs = root / locations(root).root.lstrip("/") / BLOBS
+        return blobs.is_dir() and not _is_intact(blobs, self._digests.get(full_reference(ref), ""))
+
+    def mark_interrupted(self, ref: str) -> None:
+        """Record that the import of an image was interrupted. The image is removed before the next import."""
+        self._interrupted.add(full_reference(ref))
+
+    async def _remove_interrupted(self) -> None:
+        """Remove the layers that interrupted imports unpacked, because they may not have reached the disk.
+
+        An import does not unpack a layer again while anything refers to it: another name of the image (the CRI plugin
+        adds one by ID), another image that shares the layer, or the lease of a dead process.
+        """
+        async with self._cleanup_lock:
+            if self._interrupted or not self._leases_checked:
+                await self._delete_stale_leases()
+                self._leases_checked = True
+            while self._interrupted:
+                digest = self._digests.get(self._interrupted.pop())
+                for name in [name for name, other in self._digests.items() if other == digest]:
+                    await self._ctr("images", "rm", "--sync", name, timeout=120)
+                    del self._digests[name]
+
+    async def load(self, file: Path, ref: str) -> None:
+        """Import an archive, verify that it contains `ref`, sync it to disk and pin it against garbage collection."""
+        name = full_reference(ref)
+        before = set(await self.images())
+        if name in before:
+            self._interrupted.add(name)
+        await self._remove_interrupted()
+        await self._ctr("images", "import", "--digests=false", *await self._unpack_flags(), str(file), timeout=600)
+        self.clear_cache()  # a concurrent import may have refilled the cache
+        now = await self.images()
+        if name not in now:
+            imported = ", ".join(sorted(set(now) - before)) or "no new images"
+            raise KubefortError(
+                f"archive {file} does not contain image {name} (found {imported})",
+                "run `kfctl verify`; the bundle's manifest.json names the wrong image",
+            )
+        # containerd syncs its database, but not the unpacked layers.
+        await run("sync", "-f", locations(self.root).root, timeout=300)
+        await self._ctr("images", "label", name, PINNED, DURABLE, timeout=60)
+        self.clear_cache()
+
+    async def _unpack_flags(self) -> tuple[str, ...]:
+        """Return the flags that unpack an image for the snapshotter that pods use."""
+        config = current(self.root, await self.version())
+        if config.snapshotter == SNAPSHOTTER:
+            return ()
+        # Since 2.0, ctr imports through the transfer service, which unpacks only for snapshotters configured there.
+        return (f"--snapshotter={config.snapshotter}", *(("--local",) if config.release >= (2, 0) else ()))
+
+    async def read_databases(self, snapshot: str = "") -> None:
+        """Have containerd read its records, also that of the snapshot with this key. Raises CommandFailed."""
+        for kind in ("images", "containers", "snapshots"):
+            await self._ctr("--connect-timeout=5s", kind, "ls")
+        if snapshot:
+            await self._ctr("snapshots", "info", snapshot)
+
+    async def tells_its_id(self) -> bool:
+        """Return whether containerd reports its UUID. Raises CommandFailed after a timeout."""
+        return (await self._run("--connect-timeout=5s", "version", timeout=60, check=False)).code == 0
+
+    async def check_fetch(self, ref: str) -> None:
+        """Raise CommandFailed unless a mirror or the registry serves the image's manifest."""
+        await self._from_registry("fetch-object", ref, timeout=60)
+
+    async def fetch(self, ref: str) -> None:
+        """Download the blobs of an image that containerd lacks, also those of layers that are unpacked."""
+        await self._from_registry("fetch", ref, timeout=1800)
+
+    async def _from_registry(self, action: str, ref: str, timeout: float) -> None:
+        """ctr downloads by itself, so it needs containerd's mirrors and proxy."""
+        env: dict[str, str] = {}
+        for pid in processes.named("containerd", self.root):
+            env |= {name: value for name, value in processes.environment(pid, self.root).items() if _PROXY.match(name)}
+        hosts = f"--hosts-dir={await certs_directory(self.root)}"
+        await self._run("content", action, hosts, ref, timeout=timeout, env=env)
+
+    async def forget_blobs(self, digests: Sequence[str]) -> None:
+        """Remove the records of blobs, as far as they exist. containerd does not fetch a blob that has a record."""
+        await self._ctr("content", "rm", *digests)
+
+    async def remove_snapshot(self, key: str) -> None:
+        """Remove a snapshot if it exists and has no children. containerd does not check whether a container uses it."""
+        await self._ctr("snapshots", "rm", key, check=False)
+
+    async def unpack(self, digests: Sequence[str]) -> None:
+        """Unpack the missing layers of the images with these digests, and sync them to disk."""
+        snapshotter = current(self.root, await self.version()).snapshotter
+        for digest in digests:
+            await self._ctr("snapshots", "unpack", f"--snapshotter={snapshotter}", digest, timeout=1800)
+        await run("sync", "-f", locations(self.root).root, timeout=300)
+
+    async def namespaces(self) -> list[str]:
+        """Return the names of all containerd namespaces. Raises KubefortError if containerd does not respond."""
+        return (await self._ctr("namespaces", "ls", "--quiet")).split()
+
+    async def containers(self) -> set[str]:
+        """Return the IDs of all containers and sandboxes, running or not. Raises KubefortError."""
+        return {*(await self._ctr("containers", "ls", "-q")).split()}
+
+    def tasks(self) -> set[str]:
+        """Return the IDs of the containers and sandboxes that may be running. This does not ask containerd."""
+        return {*files.visible(self.root / locations(self.root).state.lstrip("/") / TASKS / NAMESPACE)}
+
+    async def remove_image(self, ref: str) -> None:
+        """Remove an image. Also remove the CRI plugin's reference by ID if the image has no other name."""
+        name = full_reference(ref)
+        if name in await self.images():
+            same = {other for other, digest in self._digests.items() if digest == self._digests.get(name)} - {name}
+            ids = {other for other in same if other.startswith("sha256:")}
+            for victim in (name, *(sorted(ids) if same == ids else ())):
+                await self._ctr("images", "rm", "--sync", victim, timeout=120)
+        self.clear_cache()
+
+    async def run_once(self, name: str, ref: str, command: tuple[str, ...], timeout: float) -> str:
+        """Run a command in a temporary container without a network, and return its output. Raises CommandFailed.
+
+        An empty first word of `command` stands for the image's entrypoint.
+        """
+        image = full_reference(ref)
+        if not command[0]:
+            await self.remove_container(name)
+            await self._ctr("containers", "create", image, name, timeout=timeout)
+            command = (
+                json.loads(await self._ctr("containers", "info", "--spec", name))["process"]["args"][0],
+                *command[1:],
+            )
+        await self.remove_container(name)
+        try:
+            output = await self._run("run", "--rm", image, name, *command, timeout=timeout)
+        except CommandFailed:
+            await self.remove_container(name)
+            raise
+        return output.stdout + output.stderr
+
+    @contextlib.asynccontextmanager
+    async def running(
+        self, name: str, ref: str, command: tuple[str, ...], directory: Path, timeout: float
+    ) -> AsyncIterator[asyncio.Future[Output]]:
+        """Run a command in a new container without a network, and kill it when the context ends.
+
+        The container can write to the host's `directory`. Yield the command's result, which may be CommandFailed.
+        """
+        mount = f"--mount=type=bind,src={directory},dst={directory},options=rbind:rw"
+        result = asyncio.ensure_future(self._run("run", mount, full_reference(ref), name, *command, timeout=timeout))
+        try:
+            yield result
+        finally:
+            result.cancel()
+            await asyncio.gather(result, return_exceptions=True)
+            await self._ctr("tasks", "rm", "--force", name, check=False)
+        await self._ctr("containers", "rm", name)  # fails unless the process has ended
+
+    async def remove_container(self, name: str) -> None:
+        """Kill and remove a container and its snapshot, as far as they exist."""
+        for arguments in (("tasks", "rm", "--force"), ("containers", "rm"), ("snapshots", "rm")):
+            await self._ctr(*arguments, name, check=False)
+
+    async def remove_containers(self) -> tuple[str, ...]:
+        """Kill and remove all containers in the namespace, and return their IDs."""
+        running = (await self._ctr("tasks", "ls", "-q")).split()
+        for task in running:
+            await self._ctr("tasks", "kill", "--signal", "SIGKILL", "--all", task, check=False)
+        for task in running:
+            await self._ctr("tasks", "rm", "--force", task, check=False)
+        containers = tuple((await self._ctr("containers", "ls", "-q")).split())
+        for container in containers:
+            await self._ctr("containers", "rm", container, check=False)
+        return containers
+
+    async def _delete_stale_leases(self) -> None:
+        """Delete leases that predate the containerd process. They would retain content and layers for a day."""
+        running = max((processes.age(pid) for pid in processes.named("containerd")), default=0.0)
+        for row in (await self._ctr("leases", "ls")).splitlines()[1:]:
+            id, created = row.split()[:2]
+            if datetime.fromisoformat(created.replace("Z", "+00:00")).timestamp() < time.time() - running - 1:
+                await self._ctr("leases", "rm", "--sync", id, timeout=120)
+
+    async def _ctr(self, *arguments: str, timeout: float = 60, check: bool = True) -> str:
+        return (await self._run(*arguments, timeout=timeout, check=check)).stdout
+
+    async def _run(
+        self, *arguments: str, timeout: float, check: bool = True, env: Mapping[str, str] | None = None
+    ) -> Output:
+        snapshotter = current(self.root, await self.version()).snapshotter
+        env = {**(env or {}), "CONTAINERD_ADDRESS": locations(self.root).socket, "CONTAINERD_SNAPSHOTTER": snapshotter}
+        return await run("ctr", "-n", NAMESPACE, *arguments, timeout=timeout, env=env, check=check)
+
+
+def _is_intact(blobs: Path, digest: str) -> bool:
+    """Return whether a manifest and its configuration match their digests. For an index, one manifest is enough.
+
+    Layers are not checked, because they are already unpacked.
+    """
+    algorithm, _, name = digest.partition(":")
+    try:
+        content = (blobs / algorithm / name).read_bytes()
+    except OSError:
+        return False
+    if hashlib.sha256(content).hexdigest() != name:
+        return False
+    document = json.loads(content)
+    if "manifests" in document:
+        return any(_is_intact(blobs, each["digest"]) for each in document["manifests"])
+    return "layers" not in document or _is_intact(blobs, document["config"]["digest"])

@@ -1,0 +1,192 @@
+"""Read what containerd keeps on disk, also while containerd cannot start.
+
+The layout is the same from 1.0 to 2.3 (containerd: core/metadata/buckets.go, core/snapshots/storage/bolt.go):
+
+    ROOT/io.containerd.metadata.v1.bolt/meta.db          images, containers and snapshots of each namespace
+    ROOT/io.containerd.content.v1.content/blobs/         manifests, configurations and layer archives, by digest
+    ROOT/io.containerd.snapshotter.v1.NAME/metadata.db   the number of each snapshot
+    ROOT/io.containerd.snapshotter.v1.NAME/snapshots/N   its files
+    STATE/io.containerd.runtime.v2.task/NAMESPACE/ID     a container that has a shim
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from kubefort.system.paths import CONTAINERD_RECORDS
+
+from kubefort_agent.system.config_edits import get
+from kubefort_agent.system.fingerprint import fingerprint
+from kubefort_agent.system.host import Host
+from kubefort_agent.system.runtimes import bolt
+from kubefort_agent.system.runtimes.containerd import BLOBS, DURABLE, NAMESPACE
+from kubefort_agent.system.runtimes.containerd_config import current, locations
+
+TASKS = "io.containerd.runtime.v2.task"
+"""In the root directory, it has a directory for each namespace in which a container has run."""
+SNAPSHOTTERS = {"overlayfs": "fs", "native": ""}
+"""The snapshotters that keep plain directories → where a snapshot's directory has its files."""
+
+_OURS, _SOURCE = DURABLE.partition("=")[0], "containerd.io/distribution.source."
+_COMMITTED = b"\x03"
+_IN_A_POD = re.compile(r"^.*?kubepods.*?([0-9a-f]{64})", re.MULTILINE)
+"""Only the outermost container is containerd's: a pod can run a cluster of its own, as with kind."""
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """An unpacked layer if `committed`, otherwise a writable one. `size` is its disk usage at the commit, in bytes."""
+
+    parent: str
+    directory: Path
+    committed: bool
+    size: int
+
+
+@dataclass(frozen=True)
+class Container:
+    """`kind` is "sandbox", "container", or "" if it is not the kubelet's. Values of `created` sort by time."""
+
+    id: str
+    image: str
+    snapshot: str
+    kind: str
+    pod: str
+    created: bytes
+
+
+@dataclass(frozen=True)
+class Token:
+    """The fingerprints of the databases and of the running containers, at the monotonic time `taken`."""
+
+    files: dict[Path, object]
+    taken: float
+
+    def is_current(self) -> bool:
+        """Return whether nothing has changed. A token expires, because the owner may configure other directories."""
+        is_recent = time.monotonic() < self.taken + 600
+        return is_recent and all(fingerprint(path) == known for path, known in self.files.items())
+
+
+class Store:
+    """One view of containerd's data. Each database is read on first use, which can raise as `bolt.read` does.
+
+    Attributes:
+        home: containerd's root directory, as a host path.
+        is_plain: Whether the snapshots are plain directories below `home`.
+        token: Tells whether this view is still current.
+    """
+
+    def __init__(self, host: Host, version: str) -> None:
+        self._host, places = host, locations(host.root)
+        self.home, self._state = Path(places.root), Path(places.state)
+        config = current(host.root, version)
+        self.snapshotter = config.snapshotter
+        elsewhere = ("plugins", self.snapshotter_directory(self.snapshotter).name, "root_path")
+        self.is_plain = self.snapshotter in SNAPSHOTTERS and not any(
+            get(each.data, elsewhere) for each in config.documents
+        )
+        self.id_file = self.home / "io.containerd.grpc.v1.introspection/uuid"
+        self.records_file = self.home / CONTAINERD_RECORDS
+        self.snapshots_file = self.snapshotter_directory(self.snapshotter) / "metadata.db"
+        watched = (self.id_file, self.records_file, self.snapshots_file, self._state / TASKS / NAMESPACE)
+        self.token = Token({host.path(each): fingerprint(host.path(each)) for each in watched}, time.monotonic())
+
+    def snapshotter_directory(self, name: str) -> Path:
+        return self.home / f"io.containerd.snapshotter.v1.{name}"
+
+    def blob(self, digest: str) -> Path:
+        """Return the host path of a blob. Raises ValueError for an invalid digest."""
+        if not re.fullmatch(r"\w+:[0-9a-f]+", digest):
+            raise ValueError(f"invalid digest {digest!r}")
+        return self.home / BLOBS / digest.replace(":", "/")
+
+    @cached_property
+    def records(self) -> bolt.Bucket:
+        """The content of meta.db, by namespace."""
+        return bolt.at(bolt.read(self._host.path(self.records_file)), "v1")
+
+    @cached_property
+    def numbered(self) -> bolt.Bucket:
+        """The snapshotter's records, by NAMESPACE/NUMBER/KEY."""
+        return bolt.at(bolt.read(self._host.path(self.snapshots_file)), "v1", "snapshots")
+
+    @cached_property
+    def snapshots(self) -> dict[str, Snapshot | None]:
+        """Kubernetes' snapshots by key. The value is None if the snapshotter does not know the snapshot."""
+        found: dict[str, Snapshot | None] = {}
+        for key, record in bolt.at(self.records, NAMESPACE, "snapshots", self.snapshotter).items():
+            found[key] = None
+            if own := self.numbered.get(bolt.text(record, "name")):
+                number, inner = str(bolt.number(own, "id")), SNAPSHOTTERS.get(self.snapshotter, "")
+                directory = self._host.path(self.snapshots_file.with_name("snapshots") / number / inner)
+                size = bolt.number(own, "size") // 2  # a signed varint
+                found[key] = Snapshot(bolt.text(record, "parent"), directory, own.get("kind") == _COMMITTED, size)
+        return found
+
+    @cached_property
+    def images(self) -> dict[str, str]:
+        """The names of Kubernetes' images → the digest of the index or manifest."""
+        records = bolt.at(self.records, NAMESPACE, "images")
+        return {name: bolt.text(bolt.at(each, "target"), "digest") for name, each in records.items()}
+
+    def imported_by_hand(self) -> list[str]:
+        """Return the names of the images that came neither from a registry nor from the agent."""
+        records, blobs = bolt.at(self.records, NAMESPACE, "images"), bolt.at(self.records, NAMESPACE, "content", "blob")
+        ours = {each for name, each in self.images.items() if _OURS in bolt.at(records, name, "labels")}
+        pulled = {each for each in blobs if any(key.startswith(_SOURCE) for key in bolt.at(blobs, each, "labels"))}
+        known = ours | pulled
+        return [name for name, each in self.images.items() if each not in known and not name.startswith("sha256:")]
+
+    @property
+    def oldest_image(self) -> str:
+        """When the oldest image record was created. The sandbox image is pinned, so only a loss changes this."""
+        records = bolt.at(self.records, NAMESPACE, "images").values()
+        return min((each.get("createdat", b"").hex() for each in records), default="")
+
+    @cached_property
+    def containers(self) -> list[Container]:
+        """The containers in Kubernetes' namespace, oldest first."""
+        found = (
+            Container(
+                id,
+                bolt.text(each, "image"),
+                bolt.text(each, "snapshotKey"),
+                bolt.text(bolt.at(each, "labels"), "io.cri-containerd.kind"),
+                bolt.text(bolt.at(each, "labels"), "io.kubernetes.pod.uid"),
+                each.get("createdat", b""),
+            )
+            for id, each in bolt.at(self.records, NAMESPACE, "containers").items()
+        )
+        return sorted(found, key=lambda each: each.created)
+
+    def is_running(self, id: str, namespace: str = NAMESPACE) -> bool:
+        """Return whether a container's process exists. It outlives containerd."""
+        try:
+            pid = self._host.path(self._state / TASKS / namespace).joinpath(id, "init.pid").read_text().strip()
+        except FileNotFoundError:
+            return False
+        return self._host.path("/proc").joinpath(pid).exists()
+
+    def has_pod_tasks(self) -> bool:
+        """Return whether a container in Kubernetes' namespace has a process, without reading a database."""
+        return any(self.is_running(each.name) for each in self._host.path(self._state / TASKS / NAMESPACE).glob("*/"))
+
+    def running(self) -> dict[str, str]:
+        """Return ID → namespace for the containers that have a process, without reading a database."""
+        tasks = self._host.path(self._state / TASKS).glob("*/*/")
+        found = {each.name: each.parent.name for each in tasks if self.is_running(each.name, each.parent.name)}
+        return found | dict.fromkeys(self.in_pods(), NAMESPACE)
+
+    def in_pods(self) -> set[str]:
+        """Return the IDs of the containers that have a process in a pod's cgroup, even if their shim has died."""
+        found = set()
+        for file in self._host.path("/proc").glob("[0-9]*/cgroup"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                found.update(_IN_A_POD.findall(file.read_text(errors="replace")))
+        return found

@@ -1,0 +1,90 @@
+"""Find containerd, runc and the CNI plugins on a host, and tell the host's own copies from the bundle's."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from kubefort.model.runtimes import BINARIES, CNI_PLUGINS, PARTS, Part
+from kubefort.system.paths import STATE
+
+from kubefort_agent.system.runtimes.containerd_config import bundle_blocker, has_bundled_unit, installed_version
+
+BUNDLED = Path("/opt/kubefort/bin")
+"""Holds the binaries from bundles, as VERSION/NAME."""
+ASIDE = ".before-kubefort"
+"""The suffix of a host's file that was renamed because a link took its place."""
+CNI_DIRECTORY = Path("/opt/cni/bin")
+CNI_RECORDS = STATE / "cni-plugins"
+"""Has a file for each plugin that the agent wrote, with the SHA-256 of each version that it may have written."""
+
+_CNI_DIRECTORIES = (str(CNI_DIRECTORY), "/usr/lib/cni", "/usr/libexec/cni")
+_UNIT_DIRECTORIES = ("etc", "usr/local/lib", "usr/lib", "lib")
+
+
+@dataclass(frozen=True)
+class Installed:
+    """The parts that the host has of its own, and those that the agent installed. A part can be in both sets.
+
+    `blocker` says why the bundle's containerd cannot run with the host's unit files; it is empty if it can.
+    """
+
+    own: frozenset[Part] = frozenset(PARTS)
+    bundled: frozenset[Part] = frozenset()
+    blocker: str = ""
+
+
+def installed(root: Path) -> Installed:
+    own: set[Part] = {part for part in BINARIES if own_binary(part)}
+    bundled: set[Part] = {part for part in BINARIES if any(_below(root, BUNDLED).glob(f"v*/{part}"))}
+    if has_bundled_unit(root):  # a deleted binary is installed again
+        bundled.add("containerd")
+    if "containerd" not in bundled and has_unit_file("containerd.service", root):  # its binary may be anywhere
+        own.add("containerd")
+    if own_cni_directory(root):
+        own.add("cni")
+    if any(_below(root, CNI_RECORDS).glob("[!.]*")):
+        bundled.add("cni")
+    return Installed(frozenset(own), frozenset(bundled), bundle_blocker(root))
+
+
+def own_binary(name: str) -> Path | None:
+    """Return the first binary of this name on the PATH that is not from a bundle."""
+    for directory in os.get_exec_path():
+        path = Path(directory, name)
+        if path.resolve().is_relative_to(BUNDLED.resolve()):
+            path = path.with_name(name + ASIDE)
+        if path.is_file() and os.access(path, os.X_OK):
+            return path
+    return None
+
+
+def own_cni_directory(root: Path) -> str:
+    """Return the first directory in which the host has all required plugins of its own, or "". Links come last."""
+    found = []
+    for directory in _CNI_DIRECTORIES:
+        local = _below(root, directory)
+        written = directory == str(CNI_DIRECTORY) and any(_below(root, CNI_RECORDS / n).exists() for n in CNI_PLUGINS)
+        if not written and all((local / name).exists() for name in CNI_PLUGINS):
+            found.append(directory)
+    return min(found, key=lambda each: _below(root, each).is_symlink(), default="")
+
+
+def has_unit_file(name: str, root: Path) -> bool:
+    """Return whether a unit is installed and not masked, without asking systemd."""
+    paths = (root / directory / "systemd/system" / name for directory in _UNIT_DIRECTORIES)
+    return next((path.is_file() for path in paths if path.exists()), False)
+
+
+async def own_containerd_version() -> str:
+    """Return the version of the host's own containerd, such as "1.7.24", or "" if the host has none.
+
+    Raises CommandFailed if the binary fails: guessing its version could produce the wrong configuration.
+    """
+    binary = own_binary("containerd")
+    return await installed_version(str(binary)) if binary else ""
+
+
+def _below(root: Path, path: Path | str) -> Path:
+    return root / str(path).lstrip("/")

@@ -1,0 +1,127 @@
+"""Drift that the kernel reports is repaired without waiting for the next periodic check."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+import pytest
+from kubefort_agent.core.reconcile import drift_watch, reconciler
+from kubefort_agent.core.reconcile.drift_watch import DriftWatcher
+from kubefort_agent.core.resources import Unit
+from kubefort_agent.system import Host
+from kubefort_agent.system.inotify import FileWatch
+
+from tests.support.agent.reconciler import SPEC, Life, Wanted, file
+
+HOUR = 3600.0
+
+
+async def until(true: Callable[[], bool], seconds: float = 30.0) -> None:
+    for _ in range(int(seconds / 0.01)):
+        if true():
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError("timed out waiting for the condition")
+
+
+@pytest.fixture
+async def changes(tmp_path: Path) -> AsyncIterator[list[str]]:
+    """Yield the changes reported for two files and for everything in a directory."""
+    for directory in ("etc", "run/tasks"):
+        (tmp_path / directory).mkdir(parents=True)
+    reported: list[str] = []
+    watch = FileWatch(tmp_path, lambda path: reported.append(str(path)))
+    watch.expect([Path("/etc/a"), Path("/etc/link"), Path("/run/tasks/*"), Path("/nowhere/b")])
+    yield reported
+    watch.close()
+
+
+@pytest.mark.parametrize(
+    ("change", "reported"),
+    [
+        (lambda root: (root / "etc/a").write_text("1"), "/etc/a"),
+        (lambda root: (root / "etc/link").symlink_to("a"), "/etc/link"),
+        (lambda root: (root / "run/tasks/0123").mkdir(), "/run/tasks/*"),
+    ],
+)
+async def test_change_is_reported(
+    tmp_path: Path, changes: list[str], change: Callable[[Path], object], reported: str
+) -> None:
+    (tmp_path / "etc/other").write_text("not watched")
+    change(tmp_path)
+    await until(lambda: bool(changes))
+    assert set(changes) == {reported}
+
+
+async def test_replacing_changing_and_deleting_a_file_are_each_reported(tmp_path: Path, changes: list[str]) -> None:
+    new = tmp_path / "etc/.a.tmp"
+    new.write_text("2")
+    for change in (lambda: new.rename(tmp_path / "etc/a"), lambda: (tmp_path / "etc/a").chmod(0o640)):
+        change()
+        await until(lambda: changes == ["/etc/a"])
+        changes.clear()
+    (tmp_path / "etc/a").unlink()
+    await until(lambda: changes == ["/etc/a"])
+
+
+@pytest.fixture
+async def life(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Life]:
+    """An idle host whose next periodic check is an hour away."""
+    monkeypatch.setattr(reconciler, "TICK", HOUR)
+    monkeypatch.setattr(drift_watch, "SETTLE", 0.05)
+    monkeypatch.setattr(drift_watch, "APART", 0.05)
+    host.path("/etc/pki").mkdir()
+    life = Life(host, Wanted(file("a"), file("pki/b")))
+    running = asyncio.ensure_future(life.reconciler.run())
+    life.reconciler.accept(SPEC, "n1")
+    await until(lambda: life.report.status().converged)
+    life.report.events.clear()
+    yield life
+    running.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await running
+
+
+async def test_modified_file_is_restored_at_once_with_the_time_of_the_change(host: Host, life: Life) -> None:
+    for path, tamper in (("/etc/a", Path.unlink), ("/etc/pki/b", lambda place: place.write_text("theirs"))):
+        tamper(host.path(path))
+        await until(lambda: life.events() == ["DriftRepaired"])
+        assert host.path(path).read_text() == "ours"
+        assert f"file {path}: restored, changed at " in life.report.events.popleft().message
+
+
+async def test_removed_directory_is_watched_again(host: Host, life: Life) -> None:
+    for _ in range(2):
+        shutil.rmtree(host.path("/etc/pki"))
+        await until(lambda: life.events() == ["DriftRepaired"])
+        life.report.events.clear()
+
+
+async def test_changes_made_by_a_pass_do_not_trigger_another(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drift_watch, "SETTLE", 0.0)
+    monkeypatch.setattr(drift_watch, "APART", 0.0)
+    woken: list[None] = []
+    watched = (file("a"), file("b"))
+    found = DriftWatcher(host.root, lambda: woken.append(None))
+    found.listen()
+    try:
+        found.begin(watched)
+        host.path("/etc/a").write_text("ours")
+        found.end([watched[0].key], in_sync=True)
+        await asyncio.sleep(0)
+        assert (woken, found.since) == ([], {})
+        found.begin(watched)
+        host.path("/etc/b").write_text("external change")  # after the pass checked it
+        found.end([], in_sync=True)
+        assert list(found.since) == [watched[1].key]
+        await until(lambda: bool(woken))
+    finally:
+        found.close()
+
+
+def test_units_are_watched() -> None:
+    assert Path("/run/systemd/units/invocation:etcd.service") in Unit("etcd.service", "").watched
