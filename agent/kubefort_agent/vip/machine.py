@@ -35,6 +35,8 @@ MAX_IGNORED_ADVERTS = 8
 IGNORED_HOLD_S = 30.0
 OFFER_TIMEOUT_S = 1.0
 PREPARE_TIMEOUT_S = 0.3
+# A master that has made no offer keeps the VIP, so its successor can wait for nft on a busy host.
+PREPARE_LIMIT_S = 10.0
 RELIEF_TAKE_S = 1.0
 # A backup that has decided to take over cannot turn back while it waits for the kernel's RTNL lock.
 LATE_RELIEF_S = 5.0
@@ -159,7 +161,8 @@ class StateMachine:
         self._preparing: tuple[bytes, str] | None = None
         self._live_master: tuple[bytes, float] | None = None
         self._slow_since = math.inf
-        self._relieving = False
+        self._relieving = self._offered = False
+        self._prepare_until = 0.0
         self._preempt_from = self._hold_until = self._ignored_until = self._take_until = 0.0
 
     @property
@@ -310,12 +313,15 @@ class StateMachine:
             self.unhealthy_master_at = now
         if self._preparing is not None and source == self._preparing[0]:
             if not self._relieving:
+                if priority and now < self._prepare_until and not self._is_unhealthy(now, priority):
+                    self.deadline = now + max(PREPARE_TIMEOUT_S, 2 * interval)
                 return []
             if slow:  # A takeover without forwarding would break connections, so wait while the master is alive.
                 self.deadline = now + self.master_down_interval(now)
                 return []
         self._preparing = None
         self._grace_used = self._relieving = False
+        self._offered = priority == 0
         if priority == 0:
             self._live_master = (source, now + OFFER_TIMEOUT_S) if offer else None
             # The master has announced that it is leaving, so do not extend the wait for it.
@@ -419,7 +425,8 @@ class StateMachine:
         if not self.settings.drain or self._live_master is None or not self._master_is_alive(now):
             return self._become_master(now, reason)
         self._preparing = (self._live_master[0], reason)
-        self.deadline = now + PREPARE_TIMEOUT_S
+        self._prepare_until = now if self._offered else now + PREPARE_LIMIT_S
+        self.deadline = now + max(PREPARE_TIMEOUT_S, 0.0 if self._offered else 2 * self.master_interval)
         return [Prepare(self._live_master[0])]
 
     def _master_is_alive(self, now: float) -> bool:

@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -50,6 +51,26 @@ def test_planned_move_drops_no_request_or_connection(lab: Lab, how: str) -> None
     assert result["before"] == result["after"] == ["1"] * 21
     assert result["requests"].get("1", 0) > 0
     assert result["requests"].get("2", 0) > 0
+
+
+def test_preferred_holder_waits_for_slow_forwarding_rules(lab: Lab, tmp_path: Path) -> None:
+    """A rollout moves the address like this, while image imports and kube-proxy keep nft waiting."""
+    one, two, client = lab.host(), lab.host(), lab.host()
+    (nft := tmp_path / "nft").write_text('#!/bin/sh\n/bin/sleep 1\nexec /usr/sbin/nft "$@"\n')
+    nft.chmod(0o755)
+    start = f"from kubefort_agent.vip import drain, main; drain.NFT = ({str(nft)!r},); main.main()"
+    two.command = (sys.executable, "-c", start)
+    for host in (one, two):
+        serve(host)
+    one.vip(priority=253)
+    lab.wait_holder(1)
+    running = traffic(client, VIP)
+    two.vip(priority=254, preempt=True)
+    lab.wait_holder(2)
+    time.sleep(1)
+    result = json.loads(running.communicate("\n", timeout=30)[0])
+    assert result["errors"] == []
+    assert result["before"] == result["after"] == ["1"] * 21
 
 
 # A restart takes seconds on a busy machine.

@@ -30,9 +30,15 @@ def no_downtime(operator: Operator, what: str) -> Iterator[None]:
             yield
         load.settle()
         print(f"{what}: {load.summary()}\n{load.reasons()}")
-        assert (load.failed, load.missed()) == ([], 0), load.reasons()
+        assert (load.failed, load.missed()) == ([], 0), f"{load.reasons()}\n{_vip_log(operator)}"
         assert load.done > 0
         assert 2 <= available.fewest <= 3
+
+
+def _vip_log(operator: Operator) -> str:
+    """Return what the virtual IP did. A move that broke connections shows only there, and CI keeps no files."""
+    command = ("journalctl", "--unit=kubefort-vip", "--lines=12", "--output=short-precise", "--quiet")
+    return "\n".join(sorted(line for host in operator.control_planes for line in host.run(*command).splitlines()))
 
 
 def manifest() -> bytes:

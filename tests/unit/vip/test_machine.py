@@ -272,6 +272,17 @@ def test_preemption_prepares_forwarding_unless_the_master_is_unhealthy(received:
     assert router.timer(0.32)[0] == first
 
 
+@pytest.mark.parametrize(("alive_s", "claims_at"), [(2.0, 2.3), (60.0, 10.6)])
+def test_preemption_waits_for_forwarding_while_the_master_is_alive(alive_s: float, claims_at: float) -> None:
+    router, now = machine(254, A, drain=True, preempt=True), 0.0
+    router.startup(now)
+    while Claim() not in router.timer(now + I / 10):
+        now += I
+        if now < alive_s:
+            router.receive(now, B, 253, I)
+    assert now == pytest.approx(claims_at, abs=1.5 * I)
+
+
 def test_takeover_from_a_dead_master_skips_preparation() -> None:
     router = machine(253, A, drain=True)
     router.startup(0.0)
