@@ -150,7 +150,7 @@ async def _health(root: Path) -> int:
     from kubefort_agent.core.components.probes import probes
     from kubefort_agent.core.reconcile.grace import GracePeriods
     from kubefort_agent.core.reconcile.spec_file import SpecFile
-    from kubefort_agent.core.reconcile.termination_log import TerminationLogs
+    from kubefort_agent.core.watchers.termination_log import TerminationLogs
     from kubefort_agent.features.health.host_checks import check_components
     from kubefort_agent.system import Host
 

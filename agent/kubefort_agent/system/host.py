@@ -83,6 +83,12 @@ class Host:
         """Which hosts on this host's links are behind a router, read on first use."""
         return Neighbors(self.path(ROUTED_NEIGHBORS))
 
+    def for_thread(self) -> Host:
+        """Return this host with interfaces of its own, because their caches and locks belong to one event loop."""
+        other = Host(self.root, self.source, event=self.event)
+        other.route_file = self.route_file
+        return other
+
     def path(self, path: Path | str) -> Path:
         """Return an absolute host path, prefixed with `root`."""
         return _join(self.root, str(path))

@@ -19,7 +19,11 @@ from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files
-from kubefort_agent.features.virtual_ip.vip_status import leave_before_shutdown
+from kubefort.system.supervisor import Supervisor
+from kubefort_agent import system
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.bgp.before_shutdown import ShutdownWatcher
 from kubefort_agent.vip.anycast import clean
 from kubefort_agent.vip.rerouted import TABLE
 
@@ -307,7 +311,9 @@ async def test_the_shutdown_signal_of_logind_makes_the_host_leave(site: Site, mo
         site.wait_used(two)
 
     spec = NodeSpec(1, Cluster("v1.36.2", vip=VirtualIP(ADDRESS, mode="bgp")), one.node(), "node")
-    watching = asyncio.create_task(leave_before_shutdown(lambda: spec, one.run_dir))
+    watcher = ShutdownWatcher(Scope(system.Host(), Report("one"), lambda: spec))
+    watcher.run_dir = one.run_dir
+    watching = asyncio.create_task(Supervisor().run(watcher))
     try:
         await asyncio.to_thread(announce)
     finally:

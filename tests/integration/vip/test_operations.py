@@ -16,9 +16,11 @@ from kubefort.model.operation import OperationState, VipMoveArguments, VipRotate
 from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.system.retry import within
+from kubefort_agent import system
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.virtual_ip.resources import vip_file
-from kubefort_agent.features.virtual_ip.vip_status import VipWatch
+from kubefort_agent.features.virtual_ip.vip_status import VipWatcher
 from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
@@ -47,7 +49,7 @@ class VipCluster:
         self.hosts: dict[str, Host] = {}
         self.applied: dict[str, NodeSpec] = {}
         self.reports: dict[str, Report] = {}
-        self.watches: dict[str, VipWatch] = {}
+        self.watches: dict[str, VipWatcher] = {}
         for index in range(3):
             host = lab.host()
             name = f"cp{host.number}"
@@ -56,7 +58,9 @@ class VipCluster:
             records.put_host(HostRecord(name, "control-plane", host.address, facts, index, stage="node"))
             self.coordinator.sessions.connected(name)
             self.reports[name] = report = Report(name)
-            self.watches[name] = VipWatch(report, partial(self.coordinator.publisher.spec, name))
+            self.watches[name] = VipWatcher(
+                Scope(system.Host(), report, partial(self.coordinator.publisher.spec, name))
+            )
         self.coordinator.publisher.publish()
         for name in self.hosts:
             self.apply_spec(name, self.coordinator.publisher.spec(name))
@@ -78,7 +82,7 @@ class VipCluster:
                     self.apply_spec(name, spec)
                 with pytest.MonkeyPatch.context() as patch:
                     patch.setattr(client, "status", partial(client.status, self.hosts[name].run_dir / "vip.sock"))
-                    await self.watches[name].check(spec)
+                    await self.watches[name].check()
                 facts = self.coordinator.records.require_host(name).facts
                 found = self.reports[name].status().vip
                 self.coordinator.sessions.status(name, NodeStatus(spec.generation, True, facts, vip=found))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -64,7 +65,9 @@ class Life:
         self.ledger = Ledger(self.host.path("/var/lib/kubefort/owned.json"))
         self.report = Report("n1", self.host.root)
         wanted = only(lambda spec, facts: self.wanted.resources(spec, facts))
-        self.reconciler = Reconciler(self.host, self.specs, self.ledger, wanted, self.preflight, self.report)
+        self.reconciler = Reconciler(
+            self.host, self.specs, self.ledger, wanted, self.preflight, self.report, lambda *_: asyncio.sleep(0)
+        )
 
     async def preflight(self, host: Host, spec: NodeSpec) -> tuple[Check, ...]:
         self.checked += 1

@@ -12,14 +12,16 @@ import dataclasses
 import functools
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, NoReturn
+from typing import TYPE_CHECKING, Literal, NoReturn
 from unittest import mock
 
 import msgspec
 from kubefort.errors import KubefortError
+from kubefort.model import connectivity
+from kubefort.model.document import encode
 from kubefort.model.health import HostHealth
 from kubefort.model.log import LogQuery
 from kubefort.model.routes import RouteTable, decode_update, updated
@@ -27,17 +29,22 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState, Check, Condition, Facts, RuntimeStatus
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
-from kubefort_agent.core.components.probes import Probe
+from kubefort.v1 import fleet_pb2
+from kubefort_agent.core.components.probes import probes
 from kubefort_agent.core.link.pace import Pace
-from kubefort_agent.core.link.stream import Link
+from kubefort_agent.core.link.stream import Coordinators, Link
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Reconciler
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.core.resources import Resource
 from kubefort_agent.desired import DESIRED
+from kubefort_agent.features.logs import streaming
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
+
+if TYPE_CHECKING:
+    from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 RESTART_S = 0.05
 _TABLES: dict[str, RouteTable] = {}
@@ -96,26 +103,33 @@ class SimulatedHost:
         host = Host(fleet.directory / name)
         identity.save(host.path(paths.IDENTITY))
         specs, report = SpecFile(host.path(paths.SPEC)), Report(name, host.root)
-        report.certificates(_certificates())
-        report.runtime(RuntimeStatus(own_containerd="2.1.4"))
+        report.publish(certificates=_certificates(), runtime=RuntimeStatus(own_containerd="2.1.4"), checks=())
 
-        report.health(())
+        async def all_healthy(spec: NodeSpec, _: object) -> None:
+            report.conditions([Condition(each.component, True) for each in probes(spec)])
 
-        async def health() -> HostHealth:
-            return HostHealth(report.status().conditions)
+        async def health(stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:
+            result = fleet_pb2.ReportHealthRequest(id=asked.id)
+            if asked.connectivity:
+                result.connectivity = encode(connectivity.Answer())
+            else:
+                await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=asked.id, started=True))
+                result.health = encode(HostHealth(report.last_conditions))
+            await stub.ReportHealth(result)
 
-        wanted = dataclasses.replace(DESIRED, resources=self.resources)
-        self.reconciler = Reconciler(host, specs, Ledger(host.path(paths.LEDGER)), wanted, _nothing_to_check, report)
+        wanted, ledger = dataclasses.replace(DESIRED, resources=self.resources), Ledger(host.path(paths.LEDGER))
+        self.reconciler = Reconciler(host, specs, ledger, wanted, _nothing_to_check, report, all_healthy)
         self.link = Link(
-            lambda: (fleet.coordinator_of(name),),
+            Coordinators(lambda: (fleet.coordinator_of(name),), lambda: (fleet.coordinator_of(name),)),
             host.path(paths.IDENTITY),
             report,
-            lambda spec: self.reconciler.accept(spec, name),
-            lambda: specs.spec,
-            _no_log,
-            elsewhere=lambda: (fleet.coordinator_of(name),),
-            check=lambda _: _nothing_to_check(),
-            health=health,
+            held=lambda: specs.spec,
+            accept=lambda spec: self.reconciler.accept(spec, name),
+            answers={
+                "checks": _no_findings,
+                "health": health,
+                "log": functools.partial(streaming.answer, read=_no_log),
+            },
             routes=SharedRoutes(),
             pace=Pace(host.path(paths.PACE)),
         )
@@ -155,8 +169,8 @@ def _facts(root: Path, address: str) -> Facts:
     return msgspec.structs.replace(_fixed_facts(root, address), time=time.time())
 
 
-async def _all_healthy(_: object, wanted: Iterable[Probe]) -> tuple[Condition, ...]:
-    return tuple(Condition(probe.component, True) for probe in wanted)
+async def _no_findings(stub: FleetServiceAsyncStub, asked: fleet_pb2.RunChecks) -> None:
+    await stub.ReportChecks(fleet_pb2.ReportChecksRequest(id=asked.id, checks=b"[]"))
 
 
 def _do_nothing(*_: object) -> None:
@@ -208,7 +222,6 @@ class SimulatedFleet:
         with (
             mock.patch("kubefort_agent.system.facts.gather", gather),
             mock.patch("kubefort_agent.system.facts.report", _facts),
-            mock.patch("kubefort_agent.core.reconcile.probes.Prober.check", _all_healthy),
             mock.patch("kubefort_agent.core.reconcile.drift_watch.DriftWatcher.listen", _do_nothing),
             mock.patch("kubefort_agent.system.memory.release_free_memory", _do_nothing),
             mock.patch("os.fsync", _do_nothing),

@@ -17,6 +17,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2
 
 from kubefort_agent.system.host import CoordinatorSource, not_reached
+from kubefort_agent.system.loop_thread import on_loop
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
@@ -40,6 +41,7 @@ class CoordinatorClient(CoordinatorSource):
 
     def __init__(self, stub: Callable[[], FleetServiceAsyncStub | None], directory: Path) -> None:
         self._stub, self._directory = stub, directory
+        self.loop = asyncio.get_running_loop()
         self._fetching: dict[str, asyncio.Lock] = {}
 
     def _service(self, what: str) -> FleetServiceAsyncStub:
@@ -77,6 +79,9 @@ class CoordinatorClient(CoordinatorSource):
             _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")
 
     async def artifact(self, artifact: Artifact) -> Path:
+        return await on_loop(self.loop, self._artifact(artifact))  # watchers call this from their threads
+
+    async def _artifact(self, artifact: Artifact) -> Path:
         target = self._directory / artifact.sha256
         async with self._fetching.setdefault(artifact.sha256, asyncio.Lock()):
             if target.exists() and await asyncio.to_thread(sha256, target) != artifact.sha256:

@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Any
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import PENDING, Identity, new_csr, new_key
-from kubefort.system import files, log
+from kubefort.system import files, log, paths
 from kubefort.system.retry import backoff
 
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
+from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.system.fingerprint import fingerprint
+from kubefort_agent.system.loop_thread import on_loop
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2 import Trust
@@ -28,7 +30,6 @@ if TYPE_CHECKING:
 RENEW_BELOW = 1 / 3
 LIFETIME_S = 365 * 86400.0
 """The lifetime of a client certificate. Its validity period is longer, because it starts in 1970."""
-POLL_INTERVAL_S = 3600.0
 
 _log = log.get("identity")
 
@@ -70,21 +71,22 @@ def lifetime_remaining(certificate: Path) -> float:
     return min(1.0, (not_after - time.time()) / min(max(not_after - not_before, 1.0), LIFETIME_S))
 
 
-async def keep_valid(directory: Path, source: CoordinatorClient) -> None:
-    """Check and renew until cancelled. Failures are retried soon: the first check runs before the agent connects."""
-    pauses = backoff(2.0, POLL_INTERVAL_S)
-    while True:
-        try:
-            if (directory / PENDING).exists():  # `follow` was interrupted
-                Identity.load(directory).save(directory)
-            if lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
-                await renew(directory, source)
-        except (KubefortError, OSError) as error:
-            _log.warning("cannot renew the client certificate", error=str(error))
-            await asyncio.sleep(next(pauses))
-        else:
-            pauses = backoff(2.0, POLL_INTERVAL_S)
-            await asyncio.sleep(POLL_INTERVAL_S)
+class IdentityWatcher(HostWatcher):
+    """Renews the client certificate. It writes on the link's event loop, so never at the same time as `follow`."""
+
+    name, interval_s, repairs = "client-certificate", 3600.0, True
+
+    async def check(self) -> None:
+        directory, source = self._host.path(paths.IDENTITY), self._host.source
+        assert isinstance(source, CoordinatorClient)
+        if (directory / PENDING).exists():
+            await on_loop(source.loop, _finish_interrupted_change(directory))
+        if lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
+            await on_loop(source.loop, renew(directory, source))
+
+
+async def _finish_interrupted_change(directory: Path) -> None:
+    Identity.load(directory).save(directory)
 
 
 async def renew(directory: Path, source: CoordinatorClient) -> None:

@@ -6,21 +6,17 @@ import asyncio
 import contextlib
 import time
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import bounds, connectivity
-from kubefort.model.bgp import Bgp
-from kubefort.model.cluster import VirtualIP
+from kubefort.model import bounds
 from kubefort.model.document import decode, encode
-from kubefort.model.health import HostHealth
 from kubefort.model.routes import RouteTable
-from kubefort.model.service_addresses import ServiceLoadBalancer
-from kubefort.model.spec import NodeSpec, Upgrade
-from kubefort.model.status import Check
+from kubefort.model.spec import NodeSpec
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2
@@ -29,9 +25,6 @@ from kubefort_agent.core.link.coordinator_client import translated
 from kubefort_agent.core.link.identity import validity_error
 from kubefort_agent.core.link.pace import Pace
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.features.logs import streaming
-from kubefort_agent.features.logs.streaming import Read
-from kubefort_agent.features.power import signs_of_life
 from kubefort_agent.system.fingerprint import fingerprint
 
 if TYPE_CHECKING:
@@ -45,9 +38,9 @@ STATUS_INTERVAL_S = 10.0
 STABLE_AFTER_S = 30.0
 """After a stream has lasted this many seconds, the reconnect backoff is reset."""
 TIMEOUT = 30.0
+"""Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
 LOOKUP_SPREADS = 10
 """Slows down lookups of the coordinator's address, so that a large fleet without one does not flood the API server."""
-"""Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
 
 _log = log.get("link")
 
@@ -63,23 +56,22 @@ class RouteReceiver(Protocol):
     async def accept(self, data: bytes) -> bool: ...
 
 
-async def _acknowledge(stub: FleetServiceAsyncStub, id: str) -> None:
-    """Show that the agent is alive, however long its check takes."""
-    with contextlib.suppress(KubefortError), translated():
-        await stub.ReportHealth(fleet_pb2.ReportHealthRequest(id=id, started=True), timeout=TIMEOUT)
+Answer = Callable[["FleetServiceAsyncStub", Any], Awaitable[None]]
+"""Handles one kind of request. Its errors are logged, and the coordinator sees that no answer arrives."""
 
 
-async def _probe(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
-    if asked.kernel_s:
-        question = asked.address, asked.ports[0], [*asked.controls], asked.kernel_s
-        life, detail = await asyncio.to_thread(signs_of_life.probe_kernel, *question)
-    else:
-        life, detail = await signs_of_life.probe(asked.address, asked.ports, asked.controls)
-    try:
-        with translated():
-            await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=asked.id, life=life, detail=detail), timeout=TIMEOUT)
-    except KubefortError as error:
-        _log.warning("cannot report the probe of another host", address=asked.address, error=str(error))
+@dataclass(frozen=True)
+class Coordinators:
+    """Where to look for the coordinator. Each function returns HOST:PORT addresses.
+
+    Attributes:
+        elsewhere: The fallback addresses, at which a coordinator restored from a backup may run.
+        announced: Looks up further fallback addresses, which takes a request.
+    """
+
+    known: Callable[[], tuple[str, ...]]
+    elsewhere: Callable[[], tuple[str, ...]] = tuple
+    announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None
 
 
 async def _send(
@@ -115,48 +107,29 @@ class Link:
 
     Args:
         held: Returns the host's current spec.
-        read_log: Reads a component's log for the coordinator.
+        accept: Takes a new spec.
+        answers: The handler for each kind of request, by its field in ConnectResponse.
         refused: Called if a coordinator rejects the client certificate on disk.
-        elsewhere: Returns the fallback addresses, at which a coordinator restored from a backup may run.
-        hold: Holds back the API server's requests to etcd while the context is open.
-        check: Runs the preflight checks for another version, virtual IP or BGP settings.
-        health: Checks the host's health now.
-        follow: Saves a new CA bundle and, if needed, a new key and client certificate.
         routes: Keeps the cluster's route table.
         pace: The intervals at which to ping, report and reconnect.
-        secrets: Returns (name, content) of the named secrets that this host has.
-        announced: Looks up further fallback addresses, which takes a request.
-        shut_down: Accepts an order in a shutdown of the cluster.
-        connect: Takes part in a connectivity check.
     """
 
     def __init__(
         self,
-        addresses: Callable[[], tuple[str, ...]],
+        coordinators: Coordinators,
         identity: Path,
         report: Report,
-        accept: Callable[[NodeSpec], None],
+        *,
         held: Callable[[], NodeSpec | None],
-        read_log: Read,
+        accept: Callable[[NodeSpec], None],
+        answers: Mapping[str, Answer],
         refused: Callable[[], None] = lambda: None,
-        elsewhere: Callable[[], tuple[str, ...]] = lambda: (),
-        hold: Callable[[], contextlib.AbstractAsyncContextManager[None]] | None = None,
-        check: Callable[[Upgrade | VirtualIP | Bgp | ServiceLoadBalancer], Awaitable[tuple[Check, ...]]] | None = None,
-        health: Callable[[], Awaitable[HostHealth]] | None = None,
-        follow: Callable[[fleet_pb2.Trust], Awaitable[None]] | None = None,
         routes: RouteReceiver | None = None,
         pace: Pace | None = None,
-        secrets: Callable[[Iterable[str]], Iterable[tuple[str, bytes]]] = lambda names: (),
-        announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None,
-        shut_down: Callable[[fleet_pb2.ShutDown], None] = lambda _: None,
-        connect: Callable[[connectivity.Request], Awaitable[connectivity.Answer]] | None = None,
     ) -> None:
-        self._addresses, self._identity, self._report = addresses, identity, report
-        self._accept, self._held, self._read_log = accept, held, read_log
-        self._refused, self._elsewhere, self._hold, self._check = refused, elsewhere, hold, check
-        self._health, self._follow, self._routes = health, follow, routes
-        self._secrets, self._announced, self._shut_down = secrets, announced, shut_down
-        self._connect = connect
+        self._coordinators, self._identity, self._report = coordinators, identity, report
+        self._held, self._accept, self._answers = held, accept, answers
+        self._refused, self._routes = refused, routes
         self._found: tuple[str, ...] = ()
         self._next_lookup = 0.0
         self._routes_applied: int | None = None
@@ -192,20 +165,20 @@ class Link:
     def _replicas(self) -> str:
         """Return the comma-separated addresses of all coordinator replicas, or "" if there is a single coordinator."""
         spec = self._held()
-        return ",".join(self._elsewhere()) if spec is not None and spec.store_epoch else ""
+        return ",".join(self._coordinators.elsewhere()) if spec is not None and spec.store_epoch else ""
 
     async def _try_addresses(self) -> None:
         """Try each address once."""
         try:
-            known = dict.fromkeys(filter(None, (self._last, *self._addresses())))
+            known = dict.fromkeys(filter(None, (self._last, *self._coordinators.known())))
             # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
             if not self._last or time.monotonic() - self._last_contact > TIMEOUT:
-                known |= dict.fromkeys(self._elsewhere())
+                known |= dict.fromkeys(self._coordinators.elsewhere())
             elif self._replicas():
                 known = {}
-            if self._announced is not None and time.monotonic() - self._last_contact > TIMEOUT:
+            if self._coordinators.announced is not None and time.monotonic() - self._last_contact > TIMEOUT:
                 if time.monotonic() >= self._next_lookup:
-                    self._found = await self._announced()
+                    self._found = await self._coordinators.announced()
                     self._next_lookup = time.monotonic() + LOOKUP_SPREADS * self._pace.spread_s
                 known |= dict.fromkeys(self._found)
             known = dict.fromkeys(filter(None, (self._replicas(), *known)))
@@ -235,7 +208,7 @@ class Link:
 
         presented = fingerprint(self._identity / "tls.crt")
         who = Identity.load(self._identity)
-        trusts = fleet_ca.digest(who.ca) if self._follow is not None else ""
+        trusts = fleet_ca.digest(who.ca) if "trust" in self._answers else ""
         ping_s = max(self._pace.ping_s, ping_interval(address))
         self._pace.begin_stream()
         self._outdated = False
@@ -260,14 +233,13 @@ class Link:
                             self._stub, self._last = stub, address
                         if answer.HasField("spec"):
                             self._receive_spec(answer.spec)
-                        elif answer.HasField("shutdown"):
-                            self._shut_down(answer.shutdown)
                         elif answer.HasField("routes"):
                             await self._receive_routes(answer.routes)
                         else:
                             task = asyncio.create_task(self._answer(stub, answer))
                             tasks.add(task)
                             task.add_done_callback(tasks.discard)
+                            await asyncio.sleep(0)  # an order to shut down counts even if the stream ends next
                 finally:
                     if self._stub is not None:
                         self._last_contact = time.monotonic()
@@ -277,72 +249,15 @@ class Link:
                         task.cancel()
 
     async def _answer(self, stub: FleetServiceAsyncStub, message: fleet_pb2.ConnectResponse) -> None:
-        if message.HasField("log"):
-            await streaming.answer(stub, message.log, self._read_log)
-        elif message.HasField("trust") and self._follow is not None:
-            await self._follow(message.trust)
-            self._report.changed.set()  # makes `_requests` notice the new files, and reconnect
-        elif message.HasField("probe"):
-            await _probe(stub, message.probe)
-        elif message.HasField("keys"):
-            try:
-                held = [
-                    fleet_pb2.HeldSecret(name=name, content=each) for name, each in self._secrets(message.keys.names)
-                ]
-                with translated():
-                    await stub.ReportKeys(
-                        fleet_pb2.ReportKeysRequest(id=message.keys.id, secrets=held), timeout=TIMEOUT
-                    )
-            except (KubefortError, OSError) as error:
-                _log.warning("cannot send the cluster's keys to the restored coordinator", error=str(error))
-        elif message.HasField("hold") and self._hold is not None:
-            try:
-                async with self._hold():
-                    with translated():
-                        await stub.Holding(fleet_pb2.HoldingRequest(id=message.hold.id), timeout=TIMEOUT)
-            except KubefortError as error:
-                _log.warning("cannot hold requests to etcd during its leader transfer", error=str(error))
-        elif message.HasField("checks") and self._check is not None:
-            try:
-                asked, what = message.checks, "the preflight request"
-                if asked.vip:
-                    found = await self._check(decode(asked.vip, VirtualIP, what))
-                elif asked.bgp:
-                    found = await self._check(decode(asked.bgp, Bgp, what))
-                elif asked.pools:
-                    found = await self._check(decode(asked.pools, ServiceLoadBalancer, what))
-                else:
-                    found = await self._check(decode(asked.upgrade, Upgrade, what))
-                request = fleet_pb2.ReportChecksRequest(
-                    id=message.checks.id, checks=bounds.encode(found, bounds.MAX_ANSWER_BYTES)
-                )
-                with translated():
-                    await stub.ReportChecks(request, timeout=TIMEOUT)
-            except KubefortError as error:
-                _log.warning("cannot report the preflight results", error=str(error))
-        elif message.health.connectivity:
-            await self._take_part(stub, message.health)
-        elif message.HasField("health") and self._health is not None:
-            try:
-                _, found_now = await asyncio.gather(_acknowledge(stub, message.health.id), self._health())
-                health = bounds.encode(found_now, bounds.MAX_ANSWER_BYTES)
-                result = fleet_pb2.ReportHealthRequest(id=message.health.id, health=health)
-                with translated():
-                    await stub.ReportHealth(result, timeout=TIMEOUT)
-            except KubefortError as error:
-                _log.warning("failed to report the result of a health check", error=str(error))
-
-    async def _take_part(self, stub: FleetServiceAsyncStub, asked: fleet_pb2.CheckHealth) -> None:
+        kind = message.WhichOneof("message") or ""
         try:
-            request = decode(asked.connectivity, connectivity.Request, "the request for a connectivity check")
-            found = await self._connect(request) if self._connect else connectivity.Answer()
-            answer = bounds.encode(found, bounds.MAX_ANSWER_BYTES)
             with translated():
-                await stub.ReportHealth(
-                    fleet_pb2.ReportHealthRequest(id=asked.id, connectivity=answer), timeout=TIMEOUT
-                )
+                if kind in self._answers:
+                    await self._answers[kind](stub, getattr(message, kind))
         except (KubefortError, OSError) as error:
-            _log.warning("cannot take part in a connectivity check", error=str(error))
+            _log.warning("cannot answer the coordinator", request=kind, error=str(error))
+        except Exception:  # noqa: BLE001 - the agent must keep managing the host
+            _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
 
     def _receive_spec(self, document: bytes) -> None:
         self._has_spec = False

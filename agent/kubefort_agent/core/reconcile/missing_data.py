@@ -4,21 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
 
 import msgspec
 from kubefort.disks import Directory, Disks
+from kubefort.errors import TimedOut
 from kubefort.model.disks import MissingData
+from kubefort.model.reasons import DATA_MISSING, RECONCILE_FAILED
 from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Pending
 from kubefort.system import log
 
 from kubefort_agent.core.components.disks import directories
+from kubefort_agent.core.reconcile.converge import describe_error
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources.undo import RemoveContainerdData, Undo, WipeCluster
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
 from kubefort_agent.system.runtimes.containerd_config import locations
+
+T = TypeVar("T")
+
+TIMEOUT_S = 120.0
+"""Longer than the 90 s for which systemd waits for the device of an automatic mount."""
 
 _log = log.get("disks")
 
@@ -29,18 +40,42 @@ class DataGate:
     def __init__(self, host: Host, report: Report) -> None:
         self._host, self._report = host, report
         self._missing: dict[str, MissingData] = {}
+        self._working: asyncio.Future[Any] | None = None
         self.lacks_own_state = False
+        report.waits_for_disk = True  # until the first check
 
     def _wanted(self, spec: NodeSpec) -> list[Directory]:
         roots = Path(locations(self._host.root).root), docker.home(self._host)
         return [*directories(spec, *roots)] if spec.reaches("prepared") else []
 
-    async def check(self, spec: NodeSpec) -> tuple[MissingData, ...]:
-        """Report the missing data that the operator has not accepted, and return what the reconciler must wait for."""
-        disks, before = await asyncio.to_thread(Disks, self._host.root), self._missing
+    async def blocker(self, spec: NodeSpec) -> Pending | None:
+        """Return why the host must wait: a disk is missing, or the check for that has failed."""
+        try:
+            missing = await self._check(spec)
+            why = Pending("", DATA_MISSING, "; ".join(each.summary for each in missing)) if missing else None
+        except Exception as error:  # noqa: BLE001 - the routes and the virtual IP need no disk, and go on
+            why = Pending("", RECONCILE_FAILED, f"cannot check for missing disks: {describe_error(error)}")
+        self._report.waits_for_disk = why is not None
+        return why
+
+    async def _in_thread(self, work: Callable[[NodeSpec], T], spec: NodeSpec) -> T:
+        """Raise TimedOut after TIMEOUT_S, and at once for as long as that call still hangs."""
+        if self._working is None or self._working.done():
+            self._working = working = asyncio.ensure_future(asyncio.to_thread(work, spec))
+            if (await asyncio.wait({working}, timeout=TIMEOUT_S))[0]:
+                return working.result()
+        raise TimedOut(f"a file system has not answered within {TIMEOUT_S:g} s")
+
+    def _find(self, spec: NodeSpec) -> tuple[Disks, dict[str, MissingData]]:
+        disks = Disks(self._host.root)
         checked = (*self._wanted(spec), *(each for each in disks.recorded() if each.name == "coordinator"))
+        return disks, disks.missing(checked)
+
+    async def _check(self, spec: NodeSpec) -> tuple[MissingData, ...]:
+        """Report the missing data that the operator has not accepted, and return what the reconciler must wait for."""
+        (disks, missing), before = await self._in_thread(self._find, spec), self._missing
         now: dict[str, MissingData] = {}
-        for name, found in (await asyncio.to_thread(disks.missing, checked)).items():
+        for name, found in missing.items():
             known = before.get(name)
             if known is None or found != msgspec.structs.replace(known, token=""):
                 now[name] = msgspec.structs.replace(found, token=secrets.token_hex(8))
@@ -54,13 +89,13 @@ class DataGate:
             self._report.event("DataAvailable", f"{before[name].directory} {what}")
         self._missing = now
         self.lacks_own_state = any("agent" in each.users for each in disks.recorded() if each.name in now)
-        self._report.missing_data(tuple(now.values()))
+        self._report.publish(missing_data=tuple(now.values()))
         # A host needs no coordinator to run. The agent writes only to the directory of a replica.
         return tuple(each for name, each in now.items() if name != "coordinator" or spec.store_epoch)
 
     async def remember(self, spec: NodeSpec) -> None:
         """Record the directories that exist. A full or read-only disk must not hold up the pass."""
-        await asyncio.to_thread(self._remember, spec)
+        await self._in_thread(self._remember, spec)
 
     def _remember(self, spec: NodeSpec) -> None:
         disks, wanted = Disks(self._host.root), self._wanted(spec)
@@ -84,7 +119,7 @@ class DataGate:
         for name in disks.records.keys() - {"coordinator"}:  # the only coordinator outlives the reset of its host
             disks.forget(name)
         self._missing = {}
-        self._report.missing_data(())
+        self._report.publish(missing_data=())
 
 
 def _sparing(undo: Undo, kept: set[str]) -> Undo:

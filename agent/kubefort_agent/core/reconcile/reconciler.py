@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.reasons import CHANGE_APPLIED, DATA_MISSING, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
+from kubefort.model.reasons import CHANGE_APPLIED, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Pending
 from kubefort.system import log
@@ -20,7 +20,6 @@ from kubefort.system.retry import backoff, within
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.network import routes
 from kubefort_agent.core.components.probes import Probe
-from kubefort_agent.core.reconcile.conditions import Health
 from kubefort_agent.core.reconcile.converge import (
     CLUSTER,
     Outcome,
@@ -35,14 +34,11 @@ from kubefort_agent.core.reconcile.converge import (
 from kubefort_agent.core.reconcile.drift_watch import DriftWatcher
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.missing_data import DataGate
-from kubefort_agent.core.reconcile.probes import Prober
 from kubefort_agent.core.reconcile.report import Report, is_paused
 from kubefort_agent.core.reconcile.route_follower import RouteFollower
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.reconcile.termination_log import TerminationLogs
 from kubefort_agent.core.resources import PodRoutes, Resource, cleanup
 from kubefort_agent.core.resources.coordinator import keep_replica
-from kubefort_agent.features.health.certificates import CertificateWatch
 from kubefort_agent.system import Host, facts, memory
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.fingerprint import fingerprint
@@ -88,10 +84,18 @@ class Reconciler:
     """Makes all changes to the host. It receives specs through `accept` and publishes results to `report`."""
 
     def __init__(
-        self, host: Host, specs: SpecFile, ledger: Ledger, desired: Desired, preflight: Preflight, report: Report
+        self,
+        host: Host,
+        specs: SpecFile,
+        ledger: Ledger,
+        desired: Desired,
+        preflight: Preflight,
+        report: Report,
+        after_pass: Callable[[NodeSpec, Outcome], Awaitable[None]],
     ) -> None:
         self._host, self._specs, self._ledger = host, specs, ledger
         self._desired, self._preflight, self.report = desired, preflight, report
+        self._after_pass = after_pass
         self._wake = asyncio.Event()
         self._drift = DriftWatcher(host.root, self._wake.set)
         self._synced: dict[str, tuple[Resource, float]] = {}
@@ -100,8 +104,6 @@ class Reconciler:
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy, self._routes_due = True, False
         self._data = DataGate(host, report)
-        self.health = Health(report, Prober(host.root, grace=report.grace), TerminationLogs(host.root))
-        self.certificates = CertificateWatch(host, report, lambda: specs.spec)
         self.routes = RouteFollower(host, specs, ledger, self._recheck_routes)
 
     def accept(self, spec: NodeSpec, own_name: str) -> None:
@@ -159,9 +161,7 @@ class Reconciler:
             self._built = None
         self._drift.end([key for key, _ in outcome.applied], in_sync=outcome.in_sync)
         self._release_memory_if_idle(outcome)
-        if outcome.applied:
-            self.certificates.check_soon()
-        await self.health.expect(spec, self._desired.probes(spec), outcome)
+        await self._after_pass(spec, outcome)
         # A check that timed out on a busy host has found no difference, so a host that was in sync stays so.
         unchecked = outcome.timed_out and not outcome.pending and self.report.converged
         unknown = self.report.grace.is_unknown(RECONCILE_FAILED, ok=outcome.in_sync, timed_out=unchecked)
@@ -177,8 +177,8 @@ class Reconciler:
         self._busy = not idle
 
     async def _pass(self, spec: NodeSpec) -> Outcome:
-        missing = await self._data.check(spec)
-        waiting = Outcome(error=Pending("", DATA_MISSING, "; ".join(each.summary for each in missing)))
+        missing = await self._data.blocker(spec)
+        waiting = Outcome(error=missing)
         if is_paused(spec):
             return waiting if missing else await observe(self._host, await self._resources(spec), self._ledger)
         if spec.stage == "absent":

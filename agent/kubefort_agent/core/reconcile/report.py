@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypedDict, Unpack
 
 import msgspec
 from kubefort import __version__
@@ -37,6 +37,7 @@ from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.core.resources import restore_check
 from kubefort_agent.system import boot, facts
+from kubefort_agent.system.loop_thread import SharedEvent
 
 MAX_EVENTS = 500
 SLOW_S = 60.0
@@ -51,12 +52,34 @@ def is_paused(spec: NodeSpec) -> bool:
     return spec.paused_until > time.time()
 
 
+class Published(TypedDict, total=False):
+    """The fields of the NodeStatus that features fill."""
+
+    bgp: BgpStatus | None
+    certificates: tuple[CertificateState, ...]
+    checks: tuple[Check, ...] | None
+    doubtful_since: float
+    missing_data: tuple[MissingData, ...]
+    runtime: RuntimeStatus | None
+    service_addresses: ServiceAddressStatus | None
+    service_networks: tuple[str, ...] | None
+    shutdown: ShutdownStatus
+    vip: dict[str, object]
+    vip_unknown: bool
+
+
 class Report:
-    """Collects status and events. `changed` is set when there is news to send; events queue while disconnected."""
+    """Collects status and events, which queue while disconnected. Watchers call it from their threads.
+
+    Attributes:
+        changed: Is set when there is news to send.
+        waits_for_disk: Whether a disk is missing, or may be.
+    """
 
     def __init__(self, host_name: str, root: Path = Path("/")) -> None:
         self.host_name = host_name
-        self.changed = asyncio.Event()
+        self.changed = SharedEvent()
+        self.waits_for_disk = False
         self.events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self.reboot = boot.RebootCheck(root, platform.release())
         self.grace = GracePeriods(root)
@@ -66,17 +89,8 @@ class Report:
         self._spec: NodeSpec | None = None
         self._outcome = Outcome()
         self._checks: tuple[Check, ...] | None = None
-        self._health: tuple[Check, ...] | None = None
-        self._doubtful_since = 0.0
-        self._conditions: tuple[Condition, ...] = ()
-        self._vip: dict[str, object] | None = {}
-        self._service_addresses: ServiceAddressStatus | None = None
-        self._service_networks: tuple[str, ...] | None = None
-        self._bgp: BgpStatus | None = None
-        self._shutdown: ShutdownStatus | None = None
-        self._certificates: tuple[CertificateState, ...] = ()
-        self._runtime: RuntimeStatus | None = None
-        self._missing_data: tuple[MissingData, ...] = ()
+        self.last_conditions: tuple[Condition, ...] = ()
+        self._published: Published = {}
         self._warnings: dict[str, tuple[Check, ...]] = {}
         self._reported_error: Pending | None = None
         self._crashes: dict[str, tuple[str, float]] = {}
@@ -120,15 +134,15 @@ class Report:
 
     def conditions(self, conditions: Sequence[Condition]) -> None:
         """Record probe results. An unhealthy condition keeps the time at which it first became unhealthy."""
-        since = {condition.name: condition.since for condition in self._conditions if not condition.ok}
+        since = {condition.name: condition.since for condition in self.last_conditions if not condition.ok}
         found = tuple(
             each if each.ok else msgspec.structs.replace(each, since=since.get(each.name) or time.time())
             for each in conditions
         )
         for condition in found:
             self._crashed(condition)
-        if found != self._conditions:
-            self._conditions = found
+        if found != self.last_conditions:
+            self.last_conditions = found
             self.changed.set()
 
     def _crashed(self, condition: Condition) -> None:
@@ -150,68 +164,18 @@ class Report:
                 kind="Warning",
             )
 
-    def health(self, failed: tuple[Check, ...]) -> None:
-        """Record what failed in a health check."""
-        if failed != self._health:
-            self._health = failed
-            self.changed.set()
-
-    def doubt(self, *, is_doubtful: bool) -> None:
-        """Record whether there is a sign that pods do not work here."""
-        if is_doubtful != bool(self._doubtful_since):
-            self._doubtful_since = time.time() if is_doubtful else 0.0
-            self.changed.set()
-
-    def vip(self, status: dict[str, object] | None) -> None:
-        """Record the status of kubefort-vip, or None if it is unknown."""
-        self._vip = status
-
-    def service_addresses(self, status: ServiceAddressStatus | None) -> None:
-        """Record what the host does with its Service addresses."""
-        if status != self._service_addresses:
-            self._service_addresses = status
-            self.changed.set()
-
-    def bgp(self, status: BgpStatus | None) -> None:
-        """Record the BGP sessions and announcements."""
-        if status != self._bgp:
-            self._bgp = status
-            self.changed.set()
-
-    def shutdown(self, status: ShutdownStatus) -> None:
-        """Record the host's progress in a shutdown of the cluster."""
-        self._shutdown = status
-        self.changed.set()
-
-    def service_networks(self, networks: tuple[str, ...] | None) -> None:
-        """Record the networks in which the host can hold Service addresses."""
-        if networks != self._service_networks:
-            self._service_networks = networks
-            self.changed.set()
-
-    def certificates(self, certificates: tuple[CertificateState, ...]) -> None:
-        """Record the certificates on disk and whether they are served."""
-        if certificates != self._certificates:
-            self._certificates = certificates
-            self.changed.set()
-
-    def runtime(self, runtime: RuntimeStatus) -> None:
-        """Record the host's container runtimes."""
-        if runtime != self._runtime:
-            self._runtime = runtime
-            self.changed.set()
-
-    def missing_data(self, missing: tuple[MissingData, ...]) -> None:
-        """Record the directories whose disks are missing."""
-        if missing != self._missing_data:
-            self._missing_data = missing
+    def publish(self, *, urgent: bool = True, **fields: Unpack[Published]) -> None:
+        """Set fields of the status. A change is sent at once if it is `urgent`, and otherwise with the next status."""
+        is_new = any(self._published.get(name) != value for name, value in fields.items())
+        self._published.update(fields)
+        if is_new and urgent:
             self.changed.set()
 
     def warn(self, topic: str, warnings: tuple[Check, ...]) -> None:
-        """Replace the warnings on one topic. The status is sent at once only if the set of warning names changes."""
-        if {each.name for each in warnings} != {each.name for each in self._warnings.get(topic, ())}:
+        """Replace the warnings on one topic. The status is sent at once only if their names change."""
+        before, self._warnings[topic] = self._warnings.get(topic, ()), warnings
+        if [each.name for each in warnings] != [each.name for each in before]:
             self.changed.set()
-        self._warnings[topic] = warnings
 
     def applied(self, key: str, diff: tuple[str, ...], reason: str, touched: float = 0.0) -> None:
         """Emit an event with one of reasons.APPLIED. `touched` is the Unix time of the drift, or 0 if unknown."""
@@ -232,10 +196,6 @@ class Report:
         self.changed.set()
 
     @property
-    def waits_for_disk(self) -> bool:
-        return self._outcome.error is not None and self._outcome.error.reason == reasons.DATA_MISSING
-
-    @property
     def converged(self) -> bool:
         return self._spec is not None and self._outcome.in_sync and not self._applying
 
@@ -253,33 +213,23 @@ class Report:
             observed_generation=spec.generation if spec else 0,
             converged=self.converged,
             facts=facts.report(self._root, spec.node.address if spec else ""),
-            conditions=self._conditions,
+            conditions=self.last_conditions,
             pending=pending,
             preflight=self._checks,
             version=__version__,
-            vip=self._vip or {},
-            vip_unknown=self._vip is None,
-            service_addresses=self._service_addresses,
-            service_networks=self._service_networks,
-            runtime=self._runtime,
-            certificates=self._certificates,
-            warnings=tuple(each for warnings in self._warnings.values() for each in warnings),
+            warnings=tuple(each for warnings in self._warnings.copy().values() for each in warnings),
             kubelet=self.running_kubelet(self._root, spec) if spec and waits else None,
             boot_id=self._boot_id,
             booted=self.reboot.booted,
             reboot_required=self.reboot.reasons(),
             restore_check=restore_check.passed(self._root) if spec and spec.restore_check else "",
-            checks=self._health,
             busy=self.grace.is_busy(),
-            bgp=self._bgp,
-            missing_data=self._missing_data,
-            shutdown=self._shutdown,
-            doubtful_since=self._doubtful_since,
+            **self._published.copy(),
         )
 
     def summary(self) -> str:
         """Return the one-line status that `systemctl status` shows."""
-        if self._shutdown is not None:
+        if "shutdown" in self._published:
             return "shutting down with the cluster"
         if self._spec is None:
             return "waiting for the first spec"
@@ -291,7 +241,7 @@ class Report:
             return f"{prefix}: {', '.join(each.message for each in self._applying.values())}"[:200]
         if not self._outcome.in_sync:
             return f"{prefix}: {(self._outcome.error or self._outcome.pending[0]).message.splitlines()[0]}"[:200]
-        bad = [condition.name for condition in self._conditions if condition.failed]
+        bad = [condition.name for condition in self.last_conditions if condition.failed]
         return f"{prefix}: unhealthy: {', '.join(bad)}" if bad else f"{prefix}: in sync"
 
     def _summary(self) -> object:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Sequence
 from typing import Literal
@@ -16,13 +15,11 @@ from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, host_route
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
-from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources.host_files import Insert
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.bgp import bird_socket, source_address
 from kubefort_agent.features.bgp.silent_peer import UNREACHABLE, Cause, SilentPeer
-from kubefort_agent.system import Host
 
-INTERVAL_S = 1.0
 TIMEOUT_S = 3.0
 SETTLE_S = 3.0
 """BIRD repairs a session that was reset within this time, and an attempt to connect ends within it."""
@@ -105,35 +102,34 @@ class _Session:
         return known in _NOTIFIED and found.failure != known and found.failure in (*_NOTIFIED, BgpFailure.REJECTED)
 
 
-class BgpWatch:
-    def __init__(
-        self,
-        report: Report,
-        spec: Callable[[], NodeSpec | None],
-        host: Host,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._report, self._spec, self._host, self._clock = report, spec, host, clock
-        self._socket = host.path(bgp.CONTROL_SOCKET)
+def _peers(spec: NodeSpec | None) -> Sequence[BgpPeer]:
+    return bgp.peers_of(spec.cluster.bgp, spec.node) if spec and spec.reaches("prepared") else ()
+
+
+class BgpWatcher(HostWatcher):
+    name, interval_s, deadline_s = "bgp", 1.0, 30.0
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._socket = self._host.path(bgp.CONTROL_SOCKET)
         self._status: BgpStatus | None = None
         self._sessions: dict[object, _Session] = {}
         self._routes: dict[str, Preference] = {}
         self._routes_of: object = None
         self._answered_at = 0.0
 
-    async def run(self) -> None:
-        """Poll until cancelled."""
-        while True:
-            spec = self._spec()
-            peers = bgp.peers_of(spec.cluster.bgp, spec.node) if spec and spec.reaches("prepared") else ()
-            if spec is not None and peers:
-                await self.check(spec.node, peers, spec.cluster.vip.address if spec.cluster.vip else "")
-            elif self._status is not None:
-                self._keep({})
-                self._publish(None)
-            await asyncio.sleep(INTERVAL_S)
+    async def check(self) -> None:
+        spec = self._spec()
+        if spec is not None and (peers := _peers(spec)):
+            await self.poll(spec.node, peers, spec.cluster.vip.address if spec.cluster.vip else "")
+        else:
+            self._keep({})
+            self._publish(None)
 
-    async def check(self, node: Node, peers: Sequence[BgpPeer], vip: str = "") -> None:
+    def forget(self) -> None:
+        self._report.publish(bgp=BgpStatus(unknown=True) if _peers(self._spec()) else None)
+
+    async def poll(self, node: Node, peers: Sequence[BgpPeer], vip: str = "") -> None:
         """Poll once. A BIRD that is slow keeps its last status for BUSY_GRACE_S.
 
         The route to `vip` is listed first, because a status that is too large loses the ends of its lists.
@@ -165,7 +161,7 @@ class BgpWatch:
             elif each.established and not old.established:
                 self._report.event("BgpSessionEstablished", f"the BGP session with {each.peer} is established")
         self._status = status
-        self._report.bgp(status)
+        self._report.publish(bgp=status)
 
     def _keep(self, sessions: dict[object, _Session]) -> None:
         for key in self._sessions.keys() - sessions.keys():

@@ -5,31 +5,28 @@ There is no list of checkpoints. The kubelet's own last error says which of its 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hashlib
 import ssl
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.errors import KubefortError, describe
 from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.kubeadm.kubelet import chosen
 from kubefort.model import crash_signatures
 from kubefort.model.spec import NodeSpec
-from kubefort.system import files, log
+from kubefort.system import files
 from kubefort.system.paths import KUBELET
 from kubefort.system.retry import within
 
 from kubefort_agent.core.components.kubelet import UNIT
 from kubefort_agent.core.reconcile.report import is_paused
-from kubefort_agent.core.reconcile.termination_log import ALIVE_S, READ_TIMEOUT_S
+from kubefort_agent.core.watchers.termination_log import ALIVE_S, READ_TIMEOUT_S
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.healing import rebuildable
 from kubefort_agent.system import Host, journal, systemd
 
-INTERVAL_S = 2.0
 MAX_ATTEMPTS = 3
 """How many different contents of one file are moved aside before the kubelet has recovered."""
 
@@ -38,8 +35,6 @@ OF_OTHERS = ("pods", "plugins", "plugins_registry", "checkpoints", "seccomp", "p
 
 SELF_SIGNED = (KUBELET / "pki/kubelet.crt", KUBELET / "pki/kubelet.key")
 """The kubelet creates this serving certificate if none is configured and both files are missing."""
-
-_log = log.get("kubelet")
 
 
 @dataclass(frozen=True)
@@ -61,29 +56,20 @@ class Suspect:
         return rebuildable.Rebuildable(f"{self.paths[0].name}.{self.digest}", KUBELET)
 
 
-class KubeletWatch:
+class KubeletWatcher(HostWatcher):
     """Reads the kubelet's log only after the kubelet has exited. It needs no coordinator."""
 
-    def __init__(
-        self, spec: Callable[[], NodeSpec | None], host: Host, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._spec, self._host, self._clock = spec, host, clock
-        self._invocation, self._since = systemd.invocation(UNIT, host.root), clock()
+    name, delay_s, interval_s, repairs = "kubelet-state", 2.0, 2.0, True
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._invocation, self._since = systemd.invocation(UNIT, self._host.root), self._clock()
         self._rejected_by: dict[Suspect, str] = {}
         self._torn: list[Suspect] = []
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            try:
-                await self.check()
-            except (KubefortError, OSError) as error:
-                _log.warning("cannot check the kubelet's state", error=describe(error))
-
     async def check(self) -> None:
         """Check once. Raises KubefortError or OSError; a file that cannot be read is not known to be damaged."""
-        spec, before = self._spec(), self._invocation
+        spec, before = self._spec_to_heal(), self._invocation
         self._invocation = systemd.invocation(UNIT, self._host.root)
         if self._invocation and self._invocation == before:
             await self._note_recovery()

@@ -5,32 +5,26 @@ The CNI plugins and the kubelet write these files without fsync, and can clean u
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.errors import KubefortError, describe
-from kubefort.model.spec import NodeSpec
-from kubefort.system import files, log
+from kubefort.system import files
 from kubefort.system.paths import KUBELET
 
 from kubefort_agent.core.reconcile.report import is_paused
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.healing import rebuildable
-from kubefort_agent.system import Host, mounts
+from kubefort_agent.system import mounts
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.network import pod_networks
 from kubefort_agent.system.network.pod_networks import LEASES, LOOPBACK, RESULTS, STATE
 
-INTERVAL_S = 15.0
-
 _NETWORK = rebuildable.Rebuildable("pod-network", STATE)
 _VOLUME_RECORDS = "pods/*/volumes/kubernetes.io~csi/*/vol_data.json"
 _SANDBOX = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
-
-_log = log.get("leftovers")
 
 
 @dataclass(frozen=True)
@@ -43,47 +37,40 @@ class Leftover:
     torn: bool = False
 
 
-class LeftoverWatch:
+class LeftoverWatcher(HostWatcher):
     """Acts on a file only if two checks in a row find it unchanged, so never on one that is being written."""
 
-    def __init__(self, spec: Callable[[], NodeSpec | None], host: Host) -> None:
-        self._spec, self._host = spec, host
-        self._seen: set[Leftover] = set()
+    name, interval_s, repairs = "pod-leftovers", 15.0, True
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            try:
-                await self.check()
-            except (KubefortError, OSError) as error:
-                _log.warning("cannot check for leaked pod addresses", error=describe(error))
-            await asyncio.sleep(INTERVAL_S)
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._seen: set[Leftover] = set()
 
     async def check(self) -> None:
         """Check once. No process is started unless a file is suspect. Raises KubefortError or OSError."""
-        spec, before, self._seen = self._spec(), self._seen, set()
+        spec, before, self._seen = self._spec_to_heal(), self._seen, set()
         if spec is None or not spec.reaches("node") or is_paused(spec):
             return
         network = pod_networks.network(self._host)
         records, cached = {*self._volume_records()}, {*self._network_files(network)} if network else set()
-        self._seen = records | cached
         if torn := [each.path for each in records & before]:
             state = rebuildable.Rebuildable("volume-records", KUBELET)
             await state.recovered(self._host)
             await state.move_aside(self._host, torn, "the kubelet's records of unmounted CSI volumes are damaged")
         if lasting := sorted(cached & before, key=lambda each: each.path):
-            await self._release(network, lasting)
+            await self._release(network, lasting, cached)
+        self._seen = records | cached  # not after an error, because a retry comes too soon to be a second look
 
-    async def _release(self, network: str, suspects: list[Leftover]) -> None:
+    async def _release(self, network: str, suspects: list[Leftover], seen: set[Leftover]) -> None:
         """Ask in the order in which a sandbox starts: its plugins run, it has an address, containerd knows it."""
         host, leases = self._host, LEASES / network
-        if await asyncio.to_thread(pod_networks.is_adding, host):
+        if pod_networks.is_adding(host):
             return
         used = await pod_networks.assigned(host)
         sandboxes, running = await host.containerd.containers(), host.containerd.tasks()
         for result in host.path(RESULTS).glob("*"):
             used |= pod_networks.cached_addresses(result) if _sandbox(result.name) in running else set()
-        starting = {each.sandbox for each in self._seen if pod_networks.address_of(each.path.name) in used}
+        starting = {each.sandbox for each in seen if pod_networks.address_of(each.path.name) in used}
 
         def is_leaked(each: Leftover) -> bool:
             if each.path.parent == leases:

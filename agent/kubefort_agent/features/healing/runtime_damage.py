@@ -5,13 +5,10 @@ A failing pod only selects the images to verify. An image is repaired only if it
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
-import time
-import traceback
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 
 from kubefort.errors import KubefortError, describe
 from kubefort.model import reasons
@@ -19,18 +16,16 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system import log
 
-from kubefort_agent.core.reconcile.report import Report, is_paused
+from kubefort_agent.core.reconcile.report import is_paused
+from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
 from kubefort_agent.features.healing import containerd_damage, rebuildable
 from kubefort_agent.features.healing.image_repair import ImageRepair
 from kubefort_agent.features.healing.runtime_state import DockerState, docker_state
-from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import bolt, docker
 from kubefort_agent.system.runtimes.containerd import NAMESPACE, full_reference
 from kubefort_agent.system.runtimes.containerd_config import CRI
 from kubefort_agent.system.runtimes.containerd_store import Container, Store, Token
 
-INTERVAL_S = 5.0
-"""Between checks. A check reads nothing while containerd's data stays the same."""
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
 RETRY_S, MAX_RETRY_S = 30.0, 300.0
@@ -41,72 +36,58 @@ SCAN_S = 60.0
 _log = log.get("damage")
 
 
-class DamageWatch:
-    """`clock` returns monotonic seconds."""
+class DockerWatcher(HostWatcher):
+    """Docker hangs while containerd is down, so each has its own watcher."""
 
-    def __init__(
-        self,
-        report: Report,
-        spec: Callable[[], NodeSpec | None],
-        host: Host,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._report, self._spec, self._host, self._clock = report, spec, host, clock
-        self._repair = ImageRepair(host)
+    name, delay_s, interval_s, deadline_s, repairs = "docker-data", 5.0, 5.0, 600.0, True
+
+    async def check(self) -> Found:
+        host, spec = self._host, self._spec_to_heal()
+        state = docker_state(spec.running) if spec and spec.reaches("node") else DockerState(())
+        found = await state.damage(host) if state.containers else None
+        if state.containers and state.all_run(host):
+            for each in rebuildable.tried(host, docker.home(host)):
+                await each.recovered(host)
+        return (found.blocker,) if found and found.blocker else ()
+
+
+class ContainerdWatcher(HostWatcher):
+    """A check reads nothing while containerd's data stays the same. A repair may download a large image."""
+
+    name, delay_s, interval_s, deadline_s, repairs = "containerd-data", 5.0, 5.0, 1800.0, True
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._repair = ImageRepair(self._host)
         self._token: Token | None = None
-        self._scan_at: float | None = clock() + SCAN_S
+        self._scan_at: float | None = self._clock() + SCAN_S
         self._seen: dict[tuple[str, str], float] = {}  # (sign of trouble, image) → when it was first seen
         self._verified: set[tuple[str, str]] = set()
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
         self._pauses: dict[str, float] = {}  # image with a finding → the last pause
         self._unknown: set[str] = set()
 
-    async def run(self) -> None:
-        """Check periodically until cancelled. Docker hangs while containerd is down, so each has its own loop."""
-
-        async def repeat(check: Callable[[], Awaitable[None]]) -> None:
-            while True:
-                await asyncio.sleep(INTERVAL_S)
-                try:
-                    await check()
-                except (KubefortError, OSError) as error:
-                    _log.debug("cannot check the container runtime's data", error=describe(error))
-                except Exception:  # noqa: BLE001 - damage can have any shape, and must not stop the agent
-                    _log.error("internal error in kubefort-agent", trace=traceback.format_exc())
-
-        await asyncio.gather(repeat(self.check_containerd), repeat(self.check_docker))
-
-    async def check_docker(self) -> None:
-        """Check Docker once. Raises KubefortError or OSError."""
-        host, spec = self._host, self._spec()
-        state = docker_state(spec.running) if spec and spec.reaches("node") else DockerState(())
-        found = await state.damage(host) if state.containers else None
-        self._report.warn("damaged docker", (found.blocker,) if found and found.blocker else ())
-        if state.containers and state.all_run(host):
-            for each in rebuildable.tried(host, docker.home(host)):
-                await each.recovered(host)
-
-    async def check_containerd(self) -> None:
-        """Check containerd once. Raises KubefortError or OSError."""
-        host, spec = self._host, self._spec()
+    async def check(self) -> Found:
+        host, spec = self._host, self._spec_to_heal()
         if spec is None or not spec.reaches("prepared"):
             self._token, self._findings = None, {}
-            self._report.warn("damaged containerd", ())
-            self._report.warn("damaged images", ())
-            return
+            return ()
         is_due = [when for when in (self._scan_at, *(at for _, at in self._findings.values())) if when is not None]
         if self._token and self._token.is_current() and self._clock() < min(is_due, default=float("inf")):
-            return
+            return None
         self._token = None
         store, damage = await containerd_damage.inspect(host)
         if damage:
             error = await containerd_damage.failure(host, damage)
             blocker = containerd_damage.blocker(host, store, damage, error) if error else None
-            self._report.warn("damaged containerd", (blocker,) if blocker else ())
-            return
-        self._report.warn("damaged containerd", self._unknown_containers(store))
-        if is_paused(spec):
-            return
+            return (blocker,) if blocker else ()
+        unknown = self._unknown_containers(store)
+        if not is_paused(spec):
+            await self._heal(store, spec)
+        return (*unknown, *[finding for finding, _ in self._findings.values()][:10])
+
+    async def _heal(self, store: Store, spec: NodeSpec) -> None:
+        host = self._host
         containerd_damage.remember_users(host, store)
         containerd_damage.remember_imported(host, store)
         if store.images:
@@ -152,7 +133,6 @@ class DamageWatch:
             store = (await containerd_damage.inspect(self._host))[0]
             if self._repair.count > repairs:  # damage rarely comes alone
                 due += present - {*due}
-        self._report.warn("damaged images", tuple(finding for finding, _ in self._findings.values())[:10])
 
     def _note(self, image: str, finding: Check | None) -> None:
         is_repeated = self._findings.pop(image, None) is not None

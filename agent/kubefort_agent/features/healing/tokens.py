@@ -6,27 +6,23 @@ The API server rejects such a token until its start time, and kubelet keeps it u
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import contextlib
 import email.utils
 import http.client
 import time
-from collections.abc import Callable
 
 import msgspec
-from kubefort.errors import KubefortError
-from kubefort.model.spec import NodeSpec
 from kubefort.system import paths, tls
 from kubefort.system.retry import backoff
 
 from kubefort_agent.core.components import kubelet
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.reconcile.report import Report, is_paused
+from kubefort_agent.core.reconcile.report import is_paused
 from kubefort_agent.core.resources.starts import forget_start
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.system import Host, facts
 
-INTERVAL_S = 20.0
 TIMEOUT_S = 3.0
 LEEWAY_S = 60.0
 """The API server accepts a token this long before its start time."""
@@ -55,33 +51,28 @@ def api_server_time(host: Host, server: str) -> float:
         return email.utils.parsedate_to_datetime(connection.getresponse().getheader("Date", "")).timestamp()
 
 
-class TokenWatch:
+class TokenWatcher(HostWatcher):
     """Requests a restart of kubelet, once for each token, and ever more rarely: a pod can bring a forged token."""
 
-    def __init__(self, host: Host, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
-        self._host, self._report, self._spec = host, report, spec
+    name, delay_s, interval_s, repairs = "pod-tokens", 20.0, 20.0, True
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
         self._handled: set[float] = set()
         self._pauses, self._next_restart = backoff(600.0, 86400.0), 0.0
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            with contextlib.suppress(KubefortError, OSError, ValueError, http.client.HTTPException):
-                await self.check()
-
     async def check(self) -> None:
         """Check once. Raises the errors of `api_server_time`."""
-        spec = self._spec()
+        spec = self._spec_to_heal()
         if spec is None or not spec.reaches("node") or is_paused(spec) or time.monotonic() < self._next_restart:
             return
-        starts = await asyncio.to_thread(_start_times, self._host)
+        starts = _start_times(self._host)
         latest = max(starts - self._handled, default=0.0)
         if latest <= time.time() + LEEWAY_S:
             return
         # A restart does not help if this host's clock is behind, or while that of the API server is still ahead.
         server = kubelet.api_server(Context(spec, facts.HostFacts()))
-        if latest > await asyncio.to_thread(api_server_time, self._host, server) + LEEWAY_S:
+        if latest > api_server_time(self._host, server) + LEEWAY_S:
             forget_start(self._host, kubelet.UNIT)
             self._handled, self._next_restart = starts, time.monotonic() + next(self._pauses)
             message = "restarting kubelet, because pods have service account tokens that are not valid yet"

@@ -6,11 +6,9 @@ import asyncio
 import contextlib
 import re
 import ssl
-from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
-from kubefort.errors import KubefortError
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, KUBELET_SERVING, SERVED_AT, Certificate, certificates
 from kubefort.kubeadm.flags import CLIENT_PORT, PEER_PORT
@@ -18,11 +16,9 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import CertificateState
 from kubefort.system import tls
 from kubefort.system.paths import PKI
-from kubefort.system.retry import within
 
-from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources.kubeconfig import parsed
-from kubefort_agent.system import Host
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 
 INTERVAL_S = 60.0
 STALE_INTERVAL_S = 5.0
@@ -36,33 +32,21 @@ PORTS = {**SERVED_AT, KUBELET_SERVING: kubelet.PORT}
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?", re.DOTALL)
 
 
-class CertificateWatch:
-    def __init__(self, host: Host, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
-        self._host, self._report, self._spec = host, report, spec
+class CertificateWatcher(HostWatcher):
+    name, interval_s, follows_changes = "certificates", INTERVAL_S, True
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
         self._described: dict[bytes, tuple[str, str, float, float]] = {}
-        self._states: tuple[CertificateState, ...] = ()
         self._presented: dict[str, bytes] = {}
-        self._wake = asyncio.Event()
 
-    def check_soon(self) -> None:
-        """Trigger a check now, because the host has changed."""
-        self._wake.set()
+    def forget(self) -> None:
+        self._report.publish(certificates=())
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            self._wake.clear()
-            with contextlib.suppress(KubefortError, OSError):
-                await self.check(self._spec())
-            stale = any(state.served == "another" for state in self._states)
-            with contextlib.suppress(TimeoutError):
-                await within(STALE_INTERVAL_S if stale else INTERVAL_S, self._wake.wait())
-
-    async def check(self, spec: NodeSpec | None) -> None:
-        """Check once. Only new certificates are parsed, because parsing starts a subprocess."""
-        if spec is None or not spec.reaches("etcd"):
-            self._states = ()
-            self._report.certificates(())
+    async def check(self) -> None:
+        """Parse only new certificates, because parsing starts a subprocess."""
+        if (spec := self._spec()) is None or not spec.reaches("etcd"):
+            self.forget()
             return
         files, bundled_with = self._files(spec)
         served = await asyncio.gather(
@@ -77,10 +61,11 @@ class CertificateWatch:
         new = [*(pems - self._described.keys())]
         known = self._described | dict(zip(new, await asyncio.gather(*map(self._host.pki.describe, new)), strict=True))
         self._described = {pem: known[pem] for pem in pems}
-        self._states = tuple(
+        states = tuple(
             self._state(name, pem, presented.get(name), bundled_with.get(name, "")) for name, pem in files.items()
         )
-        self._report.certificates(self._states)
+        self._report.publish(certificates=states)
+        self.interval_s = STALE_INTERVAL_S if any(each.served == "another" for each in states) else INTERVAL_S
 
     def _state(self, name: str, pem: bytes, presented: bytes | None, bundled_with: str) -> CertificateState:
         ca, signer, not_before, not_after = self._described[pem]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import re
@@ -16,12 +15,10 @@ from kubefort.model import etcd_copies
 from kubefort.model.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
-from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources import old_etcd_data
+from kubefort_agent.core.watchers.watcher import Found, HostWatcher
 from kubefort_agent.system.kubelet import eviction
 from kubefort_agent.system.runtimes.containerd_config import locations
-
-INTERVAL_S = 30.0
 
 MARGIN, INODE_MARGIN, MEMORY_MARGIN = 0.05, 0.02, 200 << 20
 """How long before the kubelet's threshold to warn: fractions of a disk, and bytes."""
@@ -108,28 +105,26 @@ def _mount(directory: str) -> str:
     return f'"$(findmnt -no TARGET --target {directory})"'
 
 
-class DiskWatch:
-    def __init__(self, report: Report, root: Path = Path("/")) -> None:
-        self._report, self._root = report, root
+class DiskWatcher(HostWatcher):
+    name, interval_s = "disks", 30.0
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            self.check()
-            await asyncio.sleep(INTERVAL_S)
+    async def check(self) -> Found:
+        host = self._host
+        directories = {KUBELET: "nodefs", ETCD_DATA: "", Path(locations(host.root).root): "imagefs"}
+        disks = [(each, name, _disk(host.path(each))) for each, name in directories.items() if host.path(each).is_dir()]
+        thresholds = eviction.thresholds(host.root)
+        found = [*warnings(disks, thresholds)]
+        with contextlib.suppress(FileNotFoundError):
+            found += low_memory(host.path("/proc/meminfo").read_text(), thresholds)
+        return found
 
-    def check(self) -> None:
-        """Check once and report the warnings."""
-        directories = {KUBELET: "nodefs", ETCD_DATA: "", Path(locations(self._root).root): "imagefs"}
-        places = ((directory, name, self._root / str(directory).lstrip("/")) for directory, name in directories.items())
-        disks = [(directory, name, _disk(place)) for directory, name, place in places if place.is_dir()]
-        thresholds = eviction.thresholds(self._root)
-        self._report.warn("disks", tuple(warnings(disks, thresholds)))
-        with contextlib.suppress(OSError):
-            self._report.warn("memory", low_memory((self._root / "proc/meminfo").read_text(), thresholds))
-        self._report.warn("etcd founder", (_FOUNDER,) if etcd_can_found(self._root) else ())
-        kept = old_etcd_data.copies(self._root / ETCD_DATA.relative_to("/"))
-        self._report.warn("old etcd data", old_data({path.name: _size(path) for path in kept}))
+
+class EtcdDataWatcher(HostWatcher):
+    name, interval_s = "etcd-data", 30.0
+
+    async def check(self) -> Found:
+        kept = old_data({path.name: _size(path) for path in old_etcd_data.copies(self._host.path(ETCD_DATA))})
+        return (_FOUNDER, *kept) if etcd_can_found(self._host.root) else kept
 
 
 def _size(directory: Path) -> int:

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import re
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 
-from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
 from kubefort_agent.core.components.probes import health_address
-from kubefort_agent.core.reconcile.probes import read_metrics
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.probes import read_metrics
+from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
 
-INTERVAL_S = 60.0
 SAMPLES = 10
 SLOW_S = 0.512
 """A bucket of etcd's fsync histogram. etcd recommends 10 ms; its alerts start at 0.5 s (etcdHighFsyncDurations)."""
@@ -68,29 +64,22 @@ def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
     return tuple(result)
 
 
-class EtcdWatch:
+class EtcdMetricsWatcher(HostWatcher):
     """Compares etcd's current metrics with the oldest of the last SAMPLES samples."""
 
-    def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
-        self._report, self._spec = report, spec
+    name, delay_s, interval_s = "etcd-metrics", 60.0, 60.0
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
         self._seen: deque[Metrics] = deque(maxlen=SAMPLES)
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            await self.check()
-
-    async def check(self) -> None:
-        """Check once and report the warnings."""
+    async def check(self) -> Found:
         spec = self._spec()
         if spec is None or spec.etcd is None:
             self._seen.clear()
-            self._report.warn("etcd", ())
-            return
+            return ()
         try:
-            text = await asyncio.to_thread(read_metrics, health_address("etcd", spec))
+            self._seen.append(Metrics.of(read_metrics(health_address("etcd", spec))))
         except (OSError, http.client.HTTPException):
-            return  # etcd's condition already reports this
-        self._seen.append(Metrics.of(text))
-        self._report.warn("etcd", warnings(self._seen[0], self._seen[-1]))
+            return None  # etcd's condition already reports this
+        return warnings(self._seen[0], self._seen[-1])

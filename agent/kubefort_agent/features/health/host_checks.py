@@ -24,9 +24,9 @@ from kubefort.system.paths import PKI
 from kubefort.system.retry import within
 
 from kubefort_agent.core.components.probes import Probe
-from kubefort_agent.core.reconcile import probes as http
 from kubefort_agent.core.reconcile.grace import GracePeriods
-from kubefort_agent.core.reconcile.termination_log import TerminationLogs
+from kubefort_agent.core.watchers import probes as http
+from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.features.health.cluster_ips import check_services
 from kubefort_agent.features.health.containerd_settings import check_containerd
 from kubefort_agent.features.virtual_ip.vip_status import read_status

@@ -5,19 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-from kubefort.errors import KubefortError, describe
 from kubefort.model.health import CHECK_INTERVAL_S, HostHealth, Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 from msgspec.structs import replace
 
-from kubefort_agent.core.components.probes import Probe
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.health import connectivity, host_checks, tunnel_peers
 from kubefort_agent.features.health.disks import spare_bytes
-from kubefort_agent.system import Host
 
 RETRY_S = 10.0
 """The first pause after a start or a new error. It doubles up to CHECK_INTERVAL_S."""
@@ -25,22 +22,24 @@ AT_ONCE = 2
 """The most requested checks that run at a time. Each takes threads and subprocesses from a host that may be busy."""
 
 
-class HealthWatch:
+def _jittered(seconds: float) -> float:
+    """Keep the hosts of a fleet from checking in step."""
+    return random.uniform(0.75, 1.0) * seconds  # noqa: S311 - not a secret
+
+
+class HealthWatcher(HostWatcher):
     """Keeps the result of the newest check, periodic or requested, in the status. Only a change is sent at once."""
 
-    def __init__(
-        self,
-        report: Report,
-        spec: Callable[[], NodeSpec | None],
-        probes: Callable[[NodeSpec], Sequence[Probe]],
-        host: Host,
-    ) -> None:
-        self._report, self._spec, self._probes, self._host = report, spec, probes, host
-        self._began = 0.0
+    name, interval_s = "health", RETRY_S
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._probes, self._pause, self.delay_s = scope.probes, RETRY_S, _jittered(RETRY_S)
+        self._began = self._doubtful_since = 0.0
         self._found: tuple[Check, ...] | None = None
         self._running: list[asyncio.Task[HostHealth]] = []
 
-    async def check(self) -> HostHealth:
+    async def check_now(self) -> HostHealth:
         """Check everything now. If AT_ONCE checks are running already, return the result of the newest."""
         if len(self._running) < AT_ONCE:
             self._running.append(task := asyncio.create_task(self._check()))
@@ -51,7 +50,7 @@ class HealthWatch:
         spec, began = self._spec(), time.monotonic()
         if spec is None:
             return HostHealth()
-        reported, grace = self._report.status().conditions, self._report.grace
+        reported, grace = self._report.last_conditions, self._report.grace
         found, tunnel = await asyncio.gather(
             host_checks.check_host(spec, self._probes(spec), reported, self._host.root, grace), self._tunnel(spec)
         )
@@ -59,29 +58,23 @@ class HealthWatch:
         self._record(spec, began, found.conditions, found.checks)
         return found
 
-    async def run(self) -> None:
-        """Check periodically until cancelled. The pauses are random, so that the hosts of a fleet do not keep step."""
-        pause, is_doubtful = RETRY_S, False
-        while True:
-            await asyncio.sleep(random.uniform(0.75, 1.0) * pause)  # noqa: S311 - jitter
-            spec, began, before = self._spec(), time.monotonic(), self._found
-            if spec is None or not spec.reaches("node"):
-                continue
-            was_doubtful = is_doubtful
-            try:
-                runtimes, checks = await host_checks.check_cheaply(
-                    spec, self._probes(spec), before, self._host.root, self._report.grace
-                )
-                checks = (*await self._tunnel(spec), *checks)
-                is_doubtful = await host_checks.lacks_proxy(spec) or not await connectivity.pods_reach_dns(
-                    self._host, spec
-                )
-            except (KubefortError, OSError) as error:  # the agent must keep managing the host
-                runtimes, checks = (), (Check(Reason.CHECK_FAILED, "warning", describe(error)),)
-            self._record(spec, began, runtimes, checks)
-            self._report.doubt(is_doubtful=is_doubtful)
-            slower = min(2 * pause, CHECK_INTERVAL_S) if before or was_doubtful else RETRY_S
-            pause = slower if self._found or is_doubtful else CHECK_INTERVAL_S
+    async def check(self) -> None:
+        host, spec, began, before = self._host, self._spec(), time.monotonic(), self._found
+        if spec is None or not spec.reaches("node"):
+            return
+        runtimes, checks = await host_checks.check_cheaply(
+            spec, self._probes(spec), before, host.root, self._report.grace
+        )
+        self._record(spec, began, runtimes, (*await self._tunnel(spec), *checks))
+        is_doubtful = await host_checks.lacks_proxy(spec) or not await connectivity.pods_reach_dns(host, spec)
+        slower = min(2 * self._pause, CHECK_INTERVAL_S) if before or self._doubtful_since else RETRY_S
+        self._pause = slower if self._found or is_doubtful else CHECK_INTERVAL_S
+        self.interval_s = _jittered(self._pause)
+        self._doubtful_since = (self._doubtful_since or time.time()) if is_doubtful else 0.0
+        self._report.publish(doubtful_since=self._doubtful_since)
+
+    def forget(self) -> None:
+        self._report.publish(checks=self._found or None)
 
     async def _tunnel(self, spec: NodeSpec) -> tuple[Check, ...]:
         """Its results come first, because they explain failures of cluster DNS."""
@@ -95,4 +88,4 @@ class HealthWatch:
         if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
             runtimes.append(Check(Reason.RUNTIME_UNHEALTHY, "error", "; ".join(failed)))
         self._began, self._found = began, (*runtimes, *checks)
-        self._report.health(self._found)
+        self._report.publish(checks=self._found)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterator
 
 from kubefort.model.status import Check
 
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Found, HostWatcher
 from kubefort_agent.system import Host
 
-INTERVAL_S = 60.0
 FULL_RATIO = 0.8
 """The rest of the table is for the host's pods and for other machines."""
 
@@ -30,8 +28,8 @@ def warnings(host: Host) -> Iterator[Check]:
             yield Check(f"NeighborTableIPv{family}", "warning", message)
 
 
-async def watch_neighbor_limit(report: Report, host: Host) -> None:
-    """Check periodically until cancelled."""
-    while True:
-        report.warn("neighbors", tuple(warnings(host)))
-        await asyncio.sleep(INTERVAL_S)
+class NeighborTableWatcher(HostWatcher):
+    name, interval_s = "neighbor-table", 60.0
+
+    async def check(self) -> Found:
+        return warnings(self._host)

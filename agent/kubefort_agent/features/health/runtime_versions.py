@@ -2,47 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import Callable
-from pathlib import Path
-
 from kubefort.model.runtimes import version_of
-from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, RuntimeStatus
-from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Found, HostWatcher
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.runtimes import installations
 
-INTERVAL_S = 10.0
 
+class RuntimeWatcher(HostWatcher):
+    name, interval_s = "runtime-versions", 10.0
 
-class RuntimeWatch:
-    def __init__(self, report: Report, spec: Callable[[], NodeSpec | None], root: Path = Path("/")) -> None:
-        self._report, self._spec, self._root = report, spec, root
-        self._own: tuple[object, str] = (None, "")
+    _own: tuple[object, str] = (None, "")
 
-    async def run(self) -> None:
-        """Check periodically until cancelled."""
-        while True:
-            with contextlib.suppress(CommandFailed, OSError):  # the package manager is replacing the binary
-                await self.check()
-            await asyncio.sleep(INTERVAL_S)
+    def forget(self) -> None:
+        self._report.publish(runtime=None)
 
-    async def check(self) -> None:
+    async def check(self) -> Found:
         """Check once. containerd is run only if its binary has changed."""
         binary = installations.own_binary("containerd")
         token = binary and fingerprint(binary)
         if token != self._own[0]:
             self._own = (token, await installations.own_containerd_version())
-        spec, own, installed = self._spec(), self._own[1], installations.installed(self._root)
+        spec, own, installed = self._spec(), self._own[1], installations.installed(self._host.root)
         bundled = ""
         if spec is not None and "containerd" in installed.bundled & from_bundle(spec.running, installed):
             bundled = version_of("containerd", spec.running.artifacts)
-        self._report.runtime(RuntimeStatus(own, bundled, installations.has_unit_file("docker.service", self._root)))
+        self._report.publish(
+            runtime=RuntimeStatus(own, bundled, installations.has_unit_file("docker.service", self._host.root))
+        )
         unused = bundled and binary and spec and spec.cluster.container_runtime.source == "auto"
         warning = Check(
             "UnusedContainerd",
@@ -50,4 +39,4 @@ class RuntimeWatch:
             f"{binary} ({own}) is installed but not used; Kubernetes and Docker use the bundle's containerd {bundled}",
             "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
         )
-        self._report.warn("container runtime", (warning,) if unused else ())
+        return (warning,) if unused else ()

@@ -13,12 +13,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
+from kubefort.model import support
 from kubefort.model.document import decode, encode
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.system import log
 from kubefort.system.process import CommandFailed, stream_lines
 from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
 
+from kubefort_agent.core import runmodes
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.system.child_process import command_line
 from kubefort_agent.system.log_lines import Log
 
@@ -30,6 +33,13 @@ if TYPE_CHECKING:
 Read = Callable[[LogQuery], Log]
 
 _log = log.get("logs")
+
+
+def read_log(scope: Scope, query: LogQuery) -> Log:
+    """Return a component's log, or this host's part of a support bundle."""
+    if query.component == support.COMPONENT:
+        return support_files(query, scope.host.root)
+    return runmodes.log(scope.require_spec(), query, scope.host.root)
 
 
 async def support_files(query: LogQuery, root: Path) -> Log:

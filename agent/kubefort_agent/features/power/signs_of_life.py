@@ -8,11 +8,17 @@ import math
 import os
 import time
 from collections.abc import Sequence
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from kubefort.model.health import Life
+from kubefort.v1 import fleet_pb2
 
+from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT
 from kubefort_agent.system.network.ping import Prober
+
+if TYPE_CHECKING:
+    from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
+
 
 TICKS, TICK_S = 40, 0.1
 """A host has this many turns of the event loop to answer, so a pause of this process does not use up its time."""
@@ -119,3 +125,13 @@ def probe_kernel(address: str, port: int, controls: Sequence[str], seconds: floa
     except OSError as error:
         return "unknown", f"cannot probe: {error.strerror}"
     return ("gone", f"no answer for {seconds:g} s") if works else ("unknown", "running hosts do not answer either")
+
+
+async def answer(stub: FleetServiceAsyncStub, asked: fleet_pb2.ProbeHost) -> None:
+    """Probe the host that the coordinator names, and report the result."""
+    if asked.kernel_s:
+        question = asked.address, asked.ports[0], [*asked.controls], asked.kernel_s
+        life, detail = await asyncio.to_thread(probe_kernel, *question)
+    else:
+        life, detail = await probe(asked.address, asked.ports, asked.controls)
+    await stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=asked.id, life=life, detail=detail), timeout=CALL_TIMEOUT)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-
-from kubefort_agent.core.reconcile.report import Report
-
-INTERVAL_S = 10.0
+from kubefort_agent.core.watchers.watcher import HostWatcher
 
 
-async def watch_reboot_required(report: Report) -> None:
-    """Check periodically until cancelled."""
-    while True:
-        if await report.reboot.refresh():
-            report.changed.set()
-        await asyncio.sleep(INTERVAL_S)
+class RebootWatcher(HostWatcher):
+    """The result becomes unknown by itself when packages or kernels change, so there is nothing to forget."""
+
+    name, interval_s, deadline_s = "reboot-required", 10.0, 180.0
+
+    async def check(self) -> None:
+        if await self._report.reboot.refresh():
+            self._report.changed.set()

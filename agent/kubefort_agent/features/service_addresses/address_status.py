@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -16,12 +15,11 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, ServiceAddressStatus
 from kubefort.model.vip_services import ServicesStatus
 
-from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
 from kubefort_agent.features.service_addresses.resources import usable_networks
 from kubefort_agent.system.network.conntrack import destinations_in_use
 from kubefort_agent.vip import client
 
-INTERVAL_S = 1.0
 _NETWORKS_INTERVAL_S = 30.0
 NOT_RESPONDING, DEGRADED = "ServiceAddressesNotServed", "ServiceAddressesDegraded"
 _GRACE_POLLS = 10
@@ -81,36 +79,36 @@ def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
     return tuple(found)
 
 
-class ServiceWatch:
-    def __init__(self, report: Report, spec: Callable[[], NodeSpec | None], root: Path) -> None:
-        self._report, self._spec, self._root = report, spec, root
+class ServiceAddressWatcher(HostWatcher):
+    name, interval_s, deadline_s = "service-addresses", 1.0, 30.0
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
         self._bad_polls = 0
         self._pool: ServiceLoadBalancer | None = None
         self._networks_at = 0.0
 
-    async def run(self) -> None:
-        """Poll until cancelled."""
-        while True:
-            await self.check(self._spec())
-            await asyncio.sleep(INTERVAL_S)
+    def forget(self) -> None:
+        self._report.publish(service_addresses=None)
 
-    async def check(self, spec: NodeSpec | None) -> None:
+    async def check(self) -> Found:
+        spec = self._spec()
         self._report_networks(spec.cluster.service_load_balancer if spec else None)
         status, found = None, tuple[Check, ...]()
         if spec is not None and holds_service_addresses(spec):
             timed_out = False
             try:
-                status = await read_status(spec, self._root)
+                status = await read_status(spec, self._host.root)
             except TimeoutError:
                 timed_out = True
             if self._report.grace.is_unknown(NOT_RESPONDING, ok=status is not None, timed_out=timed_out):
-                return  # the last report stays
+                return None  # the last report stays
             found = problems(status)
         self._bad_polls = self._bad_polls + 1 if found else 0
-        self._report.service_addresses(status)
-        self._report.warn("service addresses", found if self._bad_polls >= _GRACE_POLLS else ())
+        self._report.publish(service_addresses=status)
+        return found if self._bad_polls >= _GRACE_POLLS else ()
 
     def _report_networks(self, pool: ServiceLoadBalancer | None) -> None:
         if pool != self._pool or time.monotonic() >= self._networks_at:
             self._pool, self._networks_at = pool, time.monotonic() + _NETWORKS_INTERVAL_S
-            self._report.service_networks(usable_networks(pool, self._root) if pool else None)
+            self._report.publish(service_networks=usable_networks(pool, self._host.root) if pool else None)

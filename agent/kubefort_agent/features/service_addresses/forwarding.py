@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Collection
-from pathlib import Path
+from collections.abc import Collection
 
 import msgspec
 import structlog
@@ -25,6 +24,7 @@ from kubefort.system import files
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
 
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.service_addresses.resources import canonical
 
 INTERVAL_S = 0.5
@@ -94,11 +94,14 @@ async def has_endpoint(address: str, port: int) -> bool | None:
         return None
 
 
-class ForwardingWatch:
-    """Keeps the Forwarding file of kubefort-vip up to date."""
+class ForwardingWatcher(HostWatcher):
+    """Keeps the Forwarding file of kubefort-vip up to date. kubefort-vip notices a file that is not."""
 
-    def __init__(self, spec: Callable[[], NodeSpec | None], root: Path) -> None:
-        self._spec, self._path = spec, root / vip_services.FORWARDING_PATH.relative_to("/")
+    name, interval_s, deadline_s = "service-forwarding", 2 * INTERVAL_S, 30.0
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._path = self._host.path(vip_services.FORWARDING_PATH)
         self._ports: dict[str, int] = {}
         self._given: object = None
         self._programmed: set[str] | None = None
@@ -107,30 +110,13 @@ class ForwardingWatch:
         self._questions: dict[int, asyncio.Task[bool | None]] = {}
         self._connections = asyncio.Semaphore(_MAX_CONNECTIONS)
 
-    async def run(self) -> None:
-        """Check until cancelled."""
-        try:
-            while True:
-                pause = await self._step()
-                await asyncio.sleep(pause)
-        finally:
-            for task in filter(None, (self._listing, *self._questions.values())):
-                task.cancel()
+    async def check(self) -> None:
+        if (spec := self._spec()) is not None and holds_service_addresses(spec):
+            await self.poll(spec)
+            checks_s = sum(map(bool, self._ports.values())) * _PER_HEALTH_CHECK_S
+            self.interval_s = max(INTERVAL_S, min(checks_s, spec.cluster.failover.reset_after_seconds / 5))
 
-    async def _step(self) -> float:
-        """Check if there are addresses, and return the seconds until the next step."""
-        spec = self._spec()
-        if spec is None or not holds_service_addresses(spec):
-            return 2 * INTERVAL_S
-        try:
-            await self.check(spec)
-        except (OSError, ValueError) as error:
-            _log.warning("cannot record which Service addresses this host forwards", error=str(error))
-            return _MISSING_RULES_INTERVAL_S
-        checks = sum(map(bool, self._ports.values()))
-        return max(INTERVAL_S, min(checks * _PER_HEALTH_CHECK_S, spec.cluster.failover.reset_after_seconds / 5))
-
-    async def check(self, spec: NodeSpec) -> None:
+    async def poll(self, spec: NodeSpec) -> None:
         """Check once. Write the file if the answer has changed, and otherwise touch it."""
         if spec.service_addresses != self._given:
             ports = {canonical(each.address): each.health_check_node_port for each in spec.service_addresses}

@@ -109,7 +109,7 @@ class ClusterShutdown:
         }
         hint = "wait until the host is off, then power it on; if it stays on, run `systemctl reboot` on it"
         self._report.warn("shutdown", (Check("ClusterShutdown", "error", "`kfctl shutdown` is stopping it", hint),))
-        self._report.shutdown(ShutdownStatus())
+        self._report.publish(shutdown=ShutdownStatus())
         await self._attempt("set the deadline", boot.force_power_off_at(countdown.forced), time.monotonic() + 5.0)
         begins = 0.0
         for step in STEPS:
@@ -117,7 +117,7 @@ class ClusterShutdown:
             begins = limit = countdown.limit(step)
             _log.info("shutting down", step=step, seconds=round(limit - time.monotonic()))
             await self._attempt(f"finish the step {step}", actions[step](limit), limit)
-            self._report.shutdown(ShutdownStatus(step, tuple(self._warnings[:MAX_WARNINGS])))
+            self._report.publish(shutdown=ShutdownStatus(step, tuple(self._warnings[:MAX_WARNINGS])))
         await self._attempt("power off", boot.power_off(), countdown.deadline)
 
     async def _wait_for(self, step: Step, latest: float) -> None:
@@ -172,7 +172,7 @@ class ClusterShutdown:
 
     async def _stop_etcd(self, limit: float) -> None:
         """Stop etcd, and let a package update finish. Report first: the coordinator may stop with etcd."""
-        self._report.shutdown(ShutdownStatus("power-off", tuple(self._warnings[:MAX_WARNINGS])))
+        self._report.publish(shutdown=ShutdownStatus("power-off", tuple(self._warnings[:MAX_WARNINGS])))
         await asyncio.sleep(min(REPORT_S, (limit - time.monotonic()) / 2))
         await self._stop_components(ETCD, limit)
         while await os_update.is_running():  # noqa: ASYNC110 - the unit sends no event

@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypeVar
 
 import msgspec
-from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import VIP
-from kubefort.model import vip_services
-from kubefort.model.spec import NodeSpec
-from kubefort.model.vip import SOCKET_PATH, VipEvent, VipRequest
-from kubefort.system import log
+from kubefort.model.vip import VipEvent
 
 from kubefort_agent.core.reconcile.grace import GracePeriods
-from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.system import boot
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.vip import client
 
 T = TypeVar("T")
 
 INTERVAL_S = 2.0
 MOVING_INTERVAL_S = 0.5
-SHUTDOWN_HOLD_S = 600.0
 
 _STATES = ("Initialize", "Backup", "Active")
 # A change in these fields is reported at once. Counters wait for the next periodic status.
@@ -57,63 +49,31 @@ async def read_status(grace: GracePeriods) -> dict[str, object] | None:
     return None if grace.is_unknown(VIP, ok=bool(status), timed_out=timed_out) else status
 
 
-async def leave_before_shutdown(spec: Callable[[], NodeSpec | None], run_dir: Path = SOCKET_PATH.parent) -> None:
-    """Make the routers prefer other hosts as soon as a shutdown begins. Runs until cancelled.
+class VipWatcher(HostWatcher):
+    name, interval_s, deadline_s = "virtual-ip", INTERVAL_S, 30.0
 
-    The kubelet stops the pods, and the API server's, before systemd stops kubefort-vip.
-    """
-    while True:
-        try:
-            await boot.wait_for_shutdown()
-            await client.leave_services(run_dir / vip_services.SOCKET_PATH.name, SHUTDOWN_HOLD_S)
-            if (current := spec()) is not None and current.vips and not current.runs_vrrp:
-                await client.ask(VipRequest(command="move", hold_s=SHUTDOWN_HOLD_S), run_dir / SOCKET_PATH.name)
-        except KubefortError as error:
-            log.get("vip").warning("cannot lower the BGP preference before a shutdown", error=error.message)
-            await asyncio.sleep(SHUTDOWN_HOLD_S)
-
-
-def _announces(spec: NodeSpec) -> bool:
-    return any(each.mode == "bgp" for each in spec.vips) or any(each.bgp for each in spec.service_addresses)
-
-
-class VipWatch:
-    def __init__(self, report: Report, spec: Callable[[], NodeSpec | None]) -> None:
-        self._report, self._spec, self._started = report, spec, time.time()
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._started = time.time()
         self._reported: tuple[object, ...] = ()
         self._events: tuple[VipEvent, ...] | None = None
         self._held = False
 
-    async def run(self) -> None:
-        """Poll until cancelled."""
-        leaving: asyncio.Task[None] | None = None
-        try:
-            while True:
-                spec = self._spec()
-                if spec is not None and _announces(spec):
-                    leaving = leaving or asyncio.create_task(leave_before_shutdown(self._spec))
-                elif leaving is not None:
-                    leaving.cancel()
-                    leaving = None
-                await self.check(spec)
-                moving = spec is not None and (spec.vip_holder or spec.vip_leaving)
-                await asyncio.sleep(MOVING_INTERVAL_S if moving else INTERVAL_S)
-        finally:
-            if leaving is not None:
-                leaving.cancel()
+    def forget(self) -> None:
+        spec, self._reported = self._spec(), ()
+        self._report.publish(vip={}, vip_unknown=bool(spec and spec.vips and spec.reaches("node")))
 
-    async def check(self, spec: NodeSpec | None) -> None:
-        """Poll once and report the status and new events."""
+    async def check(self) -> None:
+        spec = self._spec()
+        self.interval_s = MOVING_INTERVAL_S if spec and (spec.vip_holder or spec.vip_leaving) else INTERVAL_S
         if spec is None or not spec.vips or not spec.reaches("node"):
-            self._report.vip({})
-            self._reported, self._events = (), None
+            self._events = None
+            self.forget()
             return
-        status = await read_status(self._report.grace)
-        self._report.vip(status)
-        if status is None:
-            self._reported = ()
-            self._report.changed.set()
+        if (status := await read_status(self._report.grace)) is None:
+            self.forget()
             return
+        self._report.publish(vip=status, vip_unknown=False, urgent=False)
         self._report_events(status, spec.vips[0].address.partition("/")[0])
         significant = tuple(status.get(name) for name in _SIGNIFICANT)
         if significant != self._reported:

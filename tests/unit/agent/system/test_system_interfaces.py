@@ -17,8 +17,8 @@ from kubefort.system.sd_notify import notify
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.link import config
 from kubefort_agent.core.link.identity import common_name, lifetime_remaining
-from kubefort_agent.core.reconcile.probes import Prober
 from kubefort_agent.core.resources import cleanup
+from kubefort_agent.core.watchers.probes import Prober
 from kubefort_agent.system import Host, child_process, facts, kernel
 from kubefort_agent.system.child_process import Child
 from kubefort_agent.system.network import firewall

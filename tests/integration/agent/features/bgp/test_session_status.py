@@ -8,6 +8,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from kubefort.model import host_files
@@ -15,6 +16,7 @@ from kubefort.model.bgp import CONTROL_SOCKET, Bgp, BgpPeer, Preference
 from kubefort.model.status import BgpFailure, BgpSession, BgpStatus
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import session_status, silent_peer
 from kubefort_agent.features.logs import support
 from kubefort_agent.system import Host
@@ -44,13 +46,14 @@ class Agent(Report):
         self._thread.start()
 
     async def _watch(self) -> None:
-        watch = session_status.BgpWatch(self, lambda: None, self._files)
+        watch = session_status.BgpWatcher(Scope(self._files, self, lambda: None))
         while not self._stop.is_set():
-            await watch.check(self.host.node(), self._peers, "2001:db8::10")
+            await watch.poll(self.host.node(), self._peers, "2001:db8::10")
             self.polls += 1
             await asyncio.sleep(0.2)
 
-    def bgp(self, status: BgpStatus | None) -> None:
+    def publish(self, **fields: Any) -> None:
+        status = fields["bgp"]
         if status is not None and [status] != self.history[-1:]:
             self.history.append(status)
 

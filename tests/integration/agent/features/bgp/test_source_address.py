@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from kubefort.errors import Unavailable
@@ -14,9 +15,10 @@ from kubefort.model.service_addresses import ServiceAddress, ServiceLoadBalancer
 from kubefort.model.spec import Node, NodeSpec, VipKey
 from kubefort.model.status import BgpStatus
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import source_address
 from kubefort_agent.features.bgp.checks import out_of_reach
-from kubefort_agent.features.bgp.session_status import BgpWatch
+from kubefort_agent.features.bgp.session_status import BgpWatcher
 from kubefort_agent.features.preflight import network
 from kubefort_agent.features.service_addresses.resources import services_file
 from kubefort_agent.features.virtual_ip import checks as virtualip
@@ -61,11 +63,11 @@ def reported(host: Speaker, peers: tuple[BgpPeer, ...]) -> BgpStatus:
         socket.symlink_to(host.socket)
 
     class Recorder(Report):
-        def bgp(self, status: BgpStatus | None) -> None:
-            found.append(status)
+        def publish(self, **fields: Any) -> None:
+            found.append(fields["bgp"])
 
-    watch = BgpWatch(Recorder("host", root.root), lambda: None, root)
-    inside(host.namespace, lambda: asyncio.run(watch.check(host.node(address=OWN, second_address=OWN6), peers)))
+    watch = BgpWatcher(Scope(root, Recorder("host", root.root), lambda: None))
+    inside(host.namespace, lambda: asyncio.run(watch.poll(host.node(address=OWN, second_address=OWN6), peers)))
     assert found[-1] is not None
     return found[-1]
 

@@ -23,8 +23,9 @@ from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources import Image
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.healing import containerd_damage, image_repair
-from kubefort_agent.features.healing.runtime_damage import RETRY_S, SCAN_S, STUCK_S, DamageWatch
+from kubefort_agent.features.healing.runtime_damage import RETRY_S, SCAN_S, STUCK_S, ContainerdWatcher
 from kubefort_agent.features.healing.runtime_state import ContainerdState
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import bolt
@@ -81,7 +82,7 @@ class Node:
         self.host, self.report = self.containerd.host, Report("cp1", self.containerd.host.root)
         self.spec = msgspec.structs.replace(make_spec(), artifacts=(self.pause,))
         self.host.event = lambda reason, *_: self.events.append(reason)
-        self.watch = DamageWatch(self.report, lambda: self.spec, self.host, lambda: self.now)
+        self.watch = ContainerdWatcher(Scope(self.host, self.report, lambda: self.spec, clock=lambda: self.now))
 
     @property
     def store(self) -> Store:
@@ -117,9 +118,9 @@ class Node:
 
     async def findings(self, after: float = 2.0) -> list[str]:
         """Check twice, `after` seconds apart."""
-        await self.watch.check_containerd()
+        await self.watch.check_and_report()
         self.now += after
-        await self.watch.check_containerd()
+        await self.watch.check_and_report()
         return [each.name for each in self.report.status().warnings]
 
     async def fill(self) -> None:
@@ -309,7 +310,7 @@ async def test_damaged_database_is_left_alone(node: Node, blocker: str) -> None:
         if blocker == "full-disk":
             (node.containerd.directory / "containerd.log").write_text("containerd: write: no space left on device\n")
         assert await ContainerdState().diff(node.host) == ()
-        await node.watch.check_containerd()
+        await node.watch.check_and_report()
     expected = {"running": [reasons.RUNTIME_NEEDS_REBOOT], "full-disk": []}.get(blocker, [reasons.CONTAINERD_DAMAGED])
     assert [each.name for each in node.report.status().warnings] == expected
     with pytest.raises(bolt.Damaged):

@@ -13,7 +13,9 @@ from kubefort.errors import Unavailable
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.system import files
-from kubefort_agent.features.healing.pod_leftovers import LeftoverWatch
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.healing.pod_leftovers import LeftoverWatcher
 from kubefort_agent.system import Host
 
 SPEC = NodeSpec(1, Cluster("v1.34.3"), Node("w1", "192.0.2.1", "worker"), "node")
@@ -65,10 +67,10 @@ def place(host: Host, contents: dict[str, str]) -> None:
 async def removed(host: Host, contents: dict[str, str]) -> set[str]:
     """Return which of the files are gone after two checks. None may be gone after the first."""
     place(host, contents)
-    watch = LeftoverWatch(lambda: SPEC, host)
-    await watch.check()
+    watch = LeftoverWatcher(Scope(host, Report("w1"), lambda: SPEC))
+    await watch.check_and_report()
     assert all(host.path(path).exists() for path in contents)
-    await watch.check()
+    await watch.check_and_report()
     return {path for path in contents if not host.path(path).exists()}
 
 

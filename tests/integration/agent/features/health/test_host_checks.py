@@ -22,8 +22,8 @@ from kubefort.model.status import Condition
 from kubefort.system import files
 from kubefort.system.process import run
 from kubefort_agent.core.components.probes import Probe
-from kubefort_agent.core.reconcile import probes
 from kubefort_agent.core.reconcile.grace import GracePeriods
+from kubefort_agent.core.watchers import probes
 from kubefort_agent.features.health import cluster_ips, host_checks
 from kubefort_agent.system.network import dns
 

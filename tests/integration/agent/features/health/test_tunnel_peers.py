@@ -13,8 +13,9 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Check
 from kubefort.model.tunnel import PORT
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import tunnel_peers
-from kubefort_agent.features.health.host_health import HealthWatch
+from kubefort_agent.features.health.host_health import HealthWatcher
 from kubefort_agent.system.network.ping import Prober
 from kubefort_agent.system.network.routes import KernelRoute
 
@@ -91,7 +92,7 @@ def test_health_check_of_the_agent_names_the_tunnel_first(network: Network) -> N
     a, _ = nodes(network, 1, 2)
     filter_with(network.router, "forward", BLOCKED)
     spec = NodeSpec(1, network.cluster, Node(a.name, a.addresses[0], "worker", a.cidrs), "node")
-    health = a.run(lambda: HealthWatch(Report(a.name, a.host.root), lambda: spec, lambda _: (), a.host).check())
+    health = a.run(lambda: HealthWatcher(Scope(a.host, Report(a.name, a.host.root), lambda: spec)).check_now())
     assert health.checks[0].name == "TunnelBlocked"
 
 

@@ -26,7 +26,8 @@ from kubefort_agent.core.components.smoke_tests import smoke_tests
 from kubefort_agent.core.resources import Image, Masquerade, Module, NoSwap, Resource, Sysctl
 from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.core.resources.undo import RemoveImage
-from kubefort_agent.features.health.runtime_versions import RuntimeWatch
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
 from kubefort_agent.features.preflight import runtime_parts
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
@@ -149,11 +150,11 @@ async def test_packages_installed_later_are_reported_and_survive_a_reset(
     life: Life, host: Host, binaries: FakeBinaries, place: Place, install_packages: Any
 ) -> None:
     assert await life.cycle(spec())
-    watch = RuntimeWatch(life.report, lambda: life.specs.spec, host.root)
-    await watch.check()
+    watch = RuntimeWatcher(Scope(host, life.report, lambda: life.specs.spec))
+    await watch.check_and_report()
     assert (life.report.status().runtime, life.report.status().warnings) == (RuntimeStatus("", "1.7.24"), ())
     install_packages()
-    await watch.check()
+    await watch.check_and_report()
     assert life.report.status().runtime == RuntimeStatus("1.6.20", "1.7.24")
     assert [each.name for each in life.report.status().warnings] == ["UnusedContainerd"]
     host.path("/usr/local/bin/containerd").unlink()

@@ -12,7 +12,6 @@ import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import decode, encode
-from kubefort.model.log import LogQuery
 from kubefort.model.spec import Artifact, Node, NodeSpec
 from kubefort.model.status import Event, NodeStatus
 from kubefort.system.retry import within
@@ -21,9 +20,8 @@ from kubefort_agent.agent import control_planes
 from kubefort_agent.core.link import stream as link_module
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.link.pace import Pace
-from kubefort_agent.core.link.stream import Link
+from kubefort_agent.core.link.stream import Coordinators, Link
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.system.log_lines import Log
 
 from tests.support.agent.specs import W1, make_spec
 
@@ -127,15 +125,11 @@ async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Co
     await server.stop(None)
 
 
-def no_log(query: LogQuery) -> Log:
-    raise NotImplementedError
-
-
 async def running(
     addresses: tuple[str, ...], report: Report, directory: Path, accept: Callable[[NodeSpec], None]
 ) -> Link:
     (directory / "tls.crt").write_text("x")
-    return Link(lambda: addresses, directory, report, accept, lambda: HELD, no_log)
+    return Link(Coordinators(lambda: addresses), directory, report, held=lambda: HELD, accept=accept, answers={})
 
 
 async def test_hello_spec_status_and_events(coordinator: tuple[Coordinator, str], tmp_path: Path) -> None:
@@ -188,7 +182,7 @@ async def test_a_stream_that_the_coordinator_ended_leaves_no_sender_that_takes_l
         while not isinstance(await within(20, service.received.get()), NodeStatus):
             pass
         await asyncio.sleep(0.1)  # until the sender has seen the pace
-        report.health(())
+        report.publish(checks=())
         while (await within(20, service.received.get())).checks != ():
             pass
     finally:
@@ -346,7 +340,14 @@ async def test_restored_coordinator_is_found_on_a_control_plane_host(
     service, address = coordinator
     (tmp_path / "tls.crt").write_text("x")
     known, report = ("127.0.0.1:1",), Report("n1")
-    link = Link(lambda: known, tmp_path, report, lambda _: None, lambda: HELD, no_log, elsewhere=lambda: (address,))
+    link = Link(
+        Coordinators(lambda: known, lambda: (address,)),
+        tmp_path,
+        report,
+        held=lambda: HELD,
+        accept=lambda _: None,
+        answers={},
+    )
     task = asyncio.create_task(link.run())
     try:
         assert await within(60, service.received.get()) == (7, 3)
@@ -369,7 +370,15 @@ async def test_large_fleet_rarely_looks_up_the_coordinator(
         tried.append(address)
 
     monkeypatch.setattr("kubefort_agent.core.link.stream.TIMEOUT", -1.0)
-    link = Link(tuple, tmp_path, Report("n1"), lambda _: None, lambda: HELD, no_log, pace=pace, announced=announced)
+    link = Link(
+        Coordinators(tuple, announced=announced),
+        tmp_path,
+        Report("n1"),
+        held=lambda: HELD,
+        accept=lambda _: None,
+        answers={},
+        pace=pace,
+    )
     monkeypatch.setattr(link, "_stream", stream)
     await link._try_addresses()
     await link._try_addresses()

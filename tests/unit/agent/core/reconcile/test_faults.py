@@ -133,7 +133,7 @@ def test_unhealthy_condition_keeps_its_start_time(monkeypatch: pytest.MonkeyPatc
     seen = []
     for ok, message in ((False, "hangs"), (False, "does not run"), (True, ""), (False, "hangs")):
         report.conditions((Condition("etcd", ok, message),))
-        seen.append(report._conditions[0].since)
+        seen.append(report.last_conditions[0].since)
     assert seen == [100.0, 100.0, 0.0, 200.0]
 
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import threading
+
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.spec import Balancer, Node, NodeSpec
 from kubefort_agent.core.components import haproxy, nginx
+from kubefort_agent.core.reconcile import missing_data
 from kubefort_agent.core.reconcile.converge import converge
 from kubefort_agent.core.resources import PodRoutes, Resource
 from kubefort_agent.system import Host
@@ -49,6 +52,26 @@ async def test_routes_are_kept_if_the_other_resources_cannot_be_built(host: Host
     assert not await life.cycle(stage(generation=2, stage="node", peers=peers))
     assert routes.table == {"10.244.2.0/24": "192.0.2.3"}
     assert host.path("/etc/kept").exists()
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_guard_that_cannot_decide_holds_back_files_and_healing_but_not_the_routes(
+    host: Host, routes: FakeRoutes, hangs: bool
+) -> None:
+    life, released = Life(host, Wanted(file("guarded"))), threading.Event()
+    assert await life.cycle(SPEC)
+    host.path("/etc/guarded").unlink()
+    peers = (Node("w2", "192.0.2.3", "worker", ("10.244.2.0/24",)),)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(missing_data, "TIMEOUT_S", 0.05)
+        patch.setattr(missing_data.DataGate, "_find", lambda *_: released.wait(60) if hangs else 1 / 0)
+        assert not await life.cycle(stage(generation=2, stage="node", peers=peers))
+    assert routes.table == {"10.244.2.0/24": "192.0.2.3"}
+    assert (host.path("/etc/guarded").exists(), life.report.waits_for_disk) == (False, True)
+    released.set()
+    while not await life.cycle():
+        pass
+    assert (host.path("/etc/guarded").exists(), life.report.waits_for_disk) == (True, False)
 
 
 @pytest.mark.parametrize("text", ["a..b", "192.0.2.9\n    server evil 203.0.113.1", "::1%x;\n"])

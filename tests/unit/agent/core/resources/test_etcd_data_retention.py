@@ -12,7 +12,8 @@ from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources import Directory, EtcdData, EtcdOrigin
 from kubefort_agent.core.resources.undo import RemoveCoordinator
-from kubefort_agent.features.health.disks import DiskWatch
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.health.disks import EtcdDataWatcher
 from kubefort_agent.features.preflight import disks
 from kubefort_agent.system import Host
 from kubefort_agent.system.etcd_wal import FIRST
@@ -53,8 +54,8 @@ async def test_old_copies_are_all_kept_and_listed(host: Host, place: Place) -> N
     for number in range(5):
         place(DB, str(number))
         await EtcdOrigin(f"token{number}", "cp1", "").apply(host)
-        DiskWatch(report, host.root).check()
-        warnings += [each for each in report.status().warnings if each.name != "DiskSpace"]
+        await EtcdDataWatcher(Scope(host, report, lambda: None)).check_and_report()
+        warnings += [*report.status().warnings]
     assert databases(host) == [*"01234"]
     assert [each.name for each in warnings] == ["EtcdOldData"] * 2 + ["EtcdOldDataLimit"] * 3
     assert all(f"member.before-token{number}" in warnings[-1].message for number in range(5))

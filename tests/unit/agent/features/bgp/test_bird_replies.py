@@ -8,6 +8,7 @@ import pytest
 from kubefort.model.bgp import BgpPeer, Preference
 from kubefort.model.status import BgpStatus
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.bgp import bird_socket, session_status
 from kubefort_agent.system import Host
 
@@ -53,16 +54,16 @@ async def test_a_lasting_error_is_reported(major: int, host: Host, monkeypatch: 
         return replies[command.split()[1]]
 
     monkeypatch.setattr(bird_socket, "ask", ask)
-    monkeypatch.setattr(Report, "bgp", lambda _, status: seen.append(status))
+    monkeypatch.setattr(Report, "publish", lambda _, bgp: seen.append(bgp))
     watch, peers = (
-        session_status.BgpWatch(Report("cp1", host.root), lambda: None, host, lambda: now),
+        session_status.BgpWatcher(Scope(host, Report("cp1", host.root), lambda: None, clock=lambda: now)),
         [BgpPeer("10.99.1.1", 1)],
     )
-    await watch.check(CP1, peers)
+    await watch.poll(CP1, peers)
     assert seen[-1] == BgpStatus(unknown=True)
     now = session_status.SETTLE_S
-    await watch.check(CP1, peers)
+    await watch.poll(CP1, peers)
     assert (bool(seen[-1].unreadable), seen[-1].unknown, seen[-1].announced) == (True, True, ())
     replies["route"] = reply(major, "routes")
-    await watch.check(CP1, peers)
+    await watch.poll(CP1, peers)
     assert (seen[-1].unreadable, seen[-1].leaving) == ("", ("192.0.2.12/32",))

@@ -12,8 +12,10 @@ from kubefort.model.spec import Node, NodeSpec
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import new_key
 from kubefort.system import files
-from kubefort_agent.core.reconcile.termination_log import ALIVE_S
-from kubefort_agent.features.healing.kubelet_state import MAX_ATTEMPTS, KubeletWatch
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.termination_log import ALIVE_S
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.healing.kubelet_state import MAX_ATTEMPTS, KubeletWatcher
 from kubefort_agent.system import Host, journal
 from msgspec.structs import replace
 
@@ -46,13 +48,13 @@ class Kubelet:
     events: list[tuple[str, ...]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.watch = KubeletWatch(lambda: self.spec, self.host, lambda: self.now)
+        self.watch = KubeletWatcher(Scope(self.host, Report("w1"), lambda: self.spec, clock=lambda: self.now))
         self.host.event = lambda _, __, paths: self.events.append(paths)
 
     async def start(self) -> None:
         self.runs += 1
         files.link(self.host.path("/run/systemd/units/invocation:kubelet.service"), str(self.runs))
-        await self.watch.check()
+        await self.watch.check_and_report()
 
     async def crash(self, *lines: str, times: int = 1) -> None:
         for _ in range(times):
@@ -61,7 +63,7 @@ class Kubelet:
 
     async def keep_running(self, seconds: float) -> None:
         self.now += seconds
-        await self.watch.check()
+        await self.watch.check_and_report()
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from kubefort.system import files, paths
 from kubefort_agent.core.components.kubelet import UNIT
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources.starts import record_start, started_with
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.healing import tokens
 from kubefort_agent.system import Host
 
@@ -35,16 +36,16 @@ async def test_kubelet_restarts_once_if_the_api_server_rejects_a_token_as_too_ne
 ) -> None:
     host, report, now = Host(tmp_path), Report("cp1", tmp_path), time.time()
     monkeypatch.setattr(tokens, "api_server_time", lambda host, server: now + server_s)
-    watch = tokens.TokenWatch(host, report, lambda: make_spec(paused_until=now + paused_s))
+    watch = tokens.TokenWatcher(Scope(host, report, lambda: make_spec(paused_until=now + paused_s)))
     write_token(host, "a", json.dumps({"nbf": int(now) + token_s, "sub": "a"}).encode())
     for number, damaged in enumerate((b"", b"[]", b'{"nbf": "x"}', b"\xff", b'{"a":' * 2000)):
         write_token(host, str(number), damaged)
     record_start(host, UNIT, "digest")
-    await watch.check()
+    await watch.check_and_report()
     assert (not started_with(host, UNIT), len(report.events)) == (restarts, int(restarts))
     record_start(host, UNIT, "digest")
     watch._next_restart = 0.0
-    await watch.check()
+    await watch.check_and_report()
     assert started_with(host, UNIT)
 
 

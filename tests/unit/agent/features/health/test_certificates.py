@@ -17,8 +17,9 @@ from kubefort.model.status import CertificateState
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.features.health import certificates as certwatch
-from kubefort_agent.features.health.certificates import CertificateWatch
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.health import certificates as watched
+from kubefort_agent.features.health.certificates import CertificateWatcher
 from kubefort_agent.system import Host
 
 OLD, NEW = (CertificateAuthority.from_key(identity.new_key(), "kubernetes") for _ in range(2))
@@ -64,7 +65,7 @@ class Server:
 @pytest.fixture
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     server = Server(tmp_path)
-    monkeypatch.setattr(certwatch, "PORTS", {"apiserver": server.port})
+    monkeypatch.setattr(watched, "PORTS", {"apiserver": server.port})
     yield server
     with contextlib.suppress(OSError):
         server.close()
@@ -91,46 +92,46 @@ def states(report: Report) -> dict[str, CertificateState]:
 async def test_new_file_is_distinguished_from_the_served_certificate(
     host: Host, report: Report, server: Server
 ) -> None:
-    watch, old, new = CertificateWatch(host, report, lambda: SPEC), leaf(OLD), leaf(NEW)
+    watch, old, new = CertificateWatcher(Scope(host, report, lambda: SPEC)), leaf(OLD), leaf(NEW)
     server.show(old)
     put(host, old)
-    await watch.check(SPEC)
+    await watch.check_and_report()
     found = states(report)
     assert (found["apiserver"].served, found["apiserver"].served_not_after) == ("this", identity.not_after(old))
     assert found["apiserver"].issuer_key_id == found["ca (2)"].issuer_key_id != found["ca"].issuer_key_id
     assert {name: each.bundled_with for name, each in found.items() if each.bundled_with} == {"ca (2)": "ca"}
     put(host, new)
-    await watch.check(SPEC)
+    await watch.check_and_report()
     found = states(report)
     assert (found["apiserver"].served, found["apiserver"].issuer_key_id) == ("another", found["ca"].issuer_key_id)
     server.show(new)
-    await watch.check(SPEC)
+    await watch.check_and_report()
     assert states(report)["apiserver"].served == "this"
     server.close()
-    await watch.check(SPEC)
+    await watch.check_and_report()
     assert states(report)["apiserver"].served == "nothing"
 
 
 async def test_corrupt_file_hides_no_other_and_a_reset_host_reports_none(host: Host, report: Report) -> None:
-    watch = CertificateWatch(host, report, lambda: SPEC)
+    watch = CertificateWatcher(Scope(host, report, lambda: SPEC))
     host.path("/etc/kubernetes/admin.conf").write_text("users: [")
     put(host, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
-    await watch.check(SPEC)
+    await watch.check_and_report()
     assert states(report).keys() == {"ca", "ca (2)", "apiserver"}
     assert states(report)["apiserver"].not_after == 0.0
-    await watch.check(None)
+    await CertificateWatcher(Scope(host, report, lambda: None)).check()
     assert states(report) == {}
 
 
 async def test_a_timeout_does_not_hide_that_the_old_certificate_is_served(
     host: Host, report: Report, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch = CertificateWatch(host, report, lambda: SPEC)
+    watch = CertificateWatcher(Scope(host, report, lambda: SPEC))
     server.show(leaf(OLD))
     put(host, leaf(NEW))
-    await watch.check(SPEC)
+    await watch.check_and_report()
     with socket.create_server(("127.0.0.1", 0)) as slow:
-        monkeypatch.setattr(certwatch, "PORTS", {"apiserver": slow.getsockname()[1]})
-        monkeypatch.setattr(certwatch, "TIMEOUT", 0.05)
-        await watch.check(SPEC)
+        monkeypatch.setattr(watched, "PORTS", {"apiserver": slow.getsockname()[1]})
+        monkeypatch.setattr(watched, "TIMEOUT", 0.05)
+        await watch.check_and_report()
     assert states(report)["apiserver"].served == "another"

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import disks
-from kubefort_agent.features.health.disks import Disk, DiskWatch, warnings
+from kubefort_agent.features.health.disks import Disk, DiskWatcher, warnings
+from kubefort_agent.system import Host
 from kubefort_agent.system.kubelet import eviction
 
 GIB = 2**30
@@ -41,16 +43,16 @@ def test_directories_on_one_disk_share_a_warning() -> None:
     assert "/var/lib/kubelet" not in one.message
 
 
-def test_warning_clears_without_affecting_other_warnings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_warning_clears_without_affecting_other_warnings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "var/lib/kubelet").mkdir(parents=True)
     report = Report("n1", tmp_path)
     (other,) = warnings([(ETCD, "", Disk(0, GIB, 1, 1))], DEFAULTS)
     report.warn("etcd", (other,))
     monkeypatch.setattr(disks, "_disk", lambda place: Disk(0, 1, 1, 1))
-    DiskWatch(report, tmp_path).check()
+    await DiskWatcher(Scope(Host(tmp_path), report, lambda: None)).check_and_report()
     assert len(report.status().warnings) == 2
     monkeypatch.setattr(disks, "_disk", lambda place: HALF_FULL)
-    DiskWatch(report, tmp_path).check()
+    await DiskWatcher(Scope(Host(tmp_path), report, lambda: None)).check_and_report()
     assert report.status().warnings == (other,)
 
 

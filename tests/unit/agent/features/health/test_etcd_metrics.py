@@ -7,8 +7,10 @@ from collections.abc import Iterator
 import pytest
 from kubefort.model.status import Check
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import etcd_metrics
-from kubefort_agent.features.health.etcd_metrics import SAMPLES, EtcdWatch, Metrics, warnings
+from kubefort_agent.features.health.etcd_metrics import SAMPLES, EtcdMetricsWatcher, Metrics, warnings
+from kubefort_agent.system import Host
 
 from tests.support.agent.specs import make_spec
 
@@ -61,8 +63,8 @@ async def test_slow_disk_warning_clears_after_recovery(monkeypatch: pytest.Monke
 
     texts, report = served(), Report("cp1")
     monkeypatch.setattr(etcd_metrics, "read_metrics", lambda host: next(texts))
-    watch, seen = EtcdWatch(report, make_spec), []
+    watch, seen = EtcdMetricsWatcher(Scope(Host(), report, make_spec)), []
     for _ in range(SAMPLES * 2):
-        await watch.check()
+        await watch.check_and_report()
         seen.append(names(report.status().warnings))
     assert seen == [[], *[["EtcdDisk"]] * (SAMPLES - 1), *[[]] * SAMPLES]

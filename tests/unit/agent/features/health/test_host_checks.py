@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from kubefort.model.cluster import Cluster
 from kubefort.model.spec import Node, NodeSpec
-from kubefort_agent.core.reconcile import probes
+from kubefort_agent.core.watchers import probes
 from kubefort_agent.features.health import host_checks
 
 METRIC = "kubeproxy_sync_proxy_rules_last_timestamp_seconds"

@@ -7,15 +7,16 @@ from pathlib import Path
 
 from kubefort.model.health import HostHealth
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.features.health.host_health import AT_ONCE, HealthWatch
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.health.host_health import AT_ONCE, HealthWatcher
 from kubefort_agent.system import Host
 
 
-class SlowWatch(HealthWatch):
+class SlowWatch(HealthWatcher):
     """Each check waits for `finish`, and returns its number as `spare_bytes`."""
 
     def __init__(self, root: Path) -> None:
-        super().__init__(Report("w1", root), lambda: None, lambda _: (), Host(root))
+        super().__init__(Scope(Host(root), Report("w1", root), lambda: None))
         self.started, self.finish = 0, asyncio.Event()
 
     async def _check(self) -> HostHealth:
@@ -26,11 +27,11 @@ class SlowWatch(HealthWatch):
 
 async def test_further_requests_share_the_newest_check_only_while_it_runs(tmp_path: Path) -> None:
     watch = SlowWatch(tmp_path)
-    requests = [asyncio.create_task(watch.check()) for _ in range(100)]
+    requests = [asyncio.create_task(watch.check_now()) for _ in range(100)]
     await asyncio.sleep(0)
     requests.pop().cancel()  # as when its stream ends
     await asyncio.sleep(0)
     watch.finish.set()
     numbers = [each.spare_bytes for each in await asyncio.gather(*requests)]
     assert numbers == [min(each, AT_ONCE) for each in range(1, 100)]
-    assert (await watch.check()).spare_bytes == AT_ONCE + 1
+    assert (await watch.check_now()).spare_bytes == AT_ONCE + 1

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 from kubefort.diagnosis.hosts import fix_for
 from kubefort.model.routes import RouteTable, digest_of
 from kubefort.system import files
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health import neighbor_table
 from kubefort_agent.system import Host
-
-from tests.support.waiting import until
 
 LIMIT = "/proc/sys/net/ipv{}/neigh/default/gc_thresh3"
 
@@ -37,14 +34,13 @@ def test_each_family_has_its_own_limit(host: Host, hosts: int, limits: dict[int,
     assert {family: int(host.path(LIMIT.format(family)).read_text()) for family in limits} == limits
 
 
-async def test_warning_ends_when_the_limit_is_raised(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(neighbor_table, "INTERVAL_S", 0.01)
+async def test_warning_ends_when_the_limit_is_raised(host: Host) -> None:
     route_to(host, 1000)
     files.write(host.path(LIMIT.format(4)), "1024\n")
     report = Report("w1", host.root)
-    async with asyncio.timeout(50), asyncio.TaskGroup() as group:
-        watch = group.create_task(neighbor_table.watch_neighbor_limit(report, host))
-        await until(lambda: bool(report.status().warnings))
-        files.write(host.path(LIMIT.format(4)), "16384\n")
-        await until(lambda: not report.status().warnings)
-        watch.cancel()
+    watcher = neighbor_table.NeighborTableWatcher(Scope(host, report, lambda: None))
+    await watcher.check_and_report()
+    assert len(report.status().warnings) == 1
+    files.write(host.path(LIMIT.format(4)), "16384\n")
+    await watcher.check_and_report()
+    assert len(report.status().warnings) == 0

@@ -12,15 +12,14 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import ComponentSettings, HostFile
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
-from kubefort.model.text import QUOTATION
 from kubefort_agent import desired
 from kubefort_agent.core.components.kubelet import pod_resolv_conf
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
 from kubefort_agent.core.resources.resolv_conf import PATH, PodResolvConf
-from kubefort_agent.features.health.owner_settings import SettingsWatch
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.health.owner_settings import SettingsWatcher
 from kubefort_agent.features.preflight import in_force
 from kubefort_agent.features.preflight.kubelet import named_files
 from kubefort_agent.system import Host, overrides, systemd
@@ -49,11 +48,11 @@ async def test_loopback_resolver_is_a_warning_of_preflight_and_doctor(host: Host
     spec, report = with_settings("node"), Report("n1", host.root)
     await pod_resolv_conf(spec).apply(host)
     report.record_outcome(spec, Outcome(), None)
-    watch = SettingsWatch(report, lambda: spec, host.root)
-    await watch.check()
+    watch = SettingsWatcher(Scope(host, report, lambda: spec))
+    await watch.check_and_report()
     assert report.status().warnings == (check,)
     place("/run/dnsmasq/resolv.conf", "nameserver 192.0.2.53\n")
-    await watch.check()
+    await watch.check_and_report()
     assert not report.status().warnings
 
 
@@ -243,34 +242,12 @@ async def test_kubeadms_kubelet_may_read_another_file_until_it_is_adopted(host: 
 
 async def test_check_that_crashes_stops_no_other(host: Host, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     async def crash(host: Host, spec: NodeSpec) -> Any:
-        raise ValueError
+        raise ZeroDivisionError
 
     monkeypatch.setitem(in_force.REPEATED, "OpenFiles", crash)
     place("/etc/sysctl.conf", "net.ipv4.ip_forward=0")
     spec, report = with_settings("node"), Report("n1", host.root)
     report.record_outcome(spec, Outcome(), None)
-    await SettingsWatch(report, lambda: spec, host.root).check()
+    with pytest.raises(ZeroDivisionError):
+        await SettingsWatcher(Scope(host, report, lambda: spec)).check()
     assert [each.name for each in report.status().warnings] == ["SysctlOverride"]
-
-
-@pytest.mark.parametrize("last", [(), (Check("OpenFiles", "warning", "too few"),)])
-async def test_check_that_keeps_crashing_is_reported_instead_of_its_last_result(
-    host: Host, monkeypatch: pytest.MonkeyPatch, last: tuple[Check, ...]
-) -> None:
-    async def checker(host: Host, spec: NodeSpec) -> list[Check]:
-        if crashes:
-            raise ValueError("s3cr3t")
-        return [*last]
-
-    monkeypatch.setitem(in_force.REPEATED, "OpenFiles", checker)
-    spec, report = with_settings("node"), Report("n1", host.root)
-    report.record_outcome(spec, Outcome(), None)
-    watch, seen = SettingsWatch(report, lambda: spec, host.root), []
-    for each in (False, True, True, False, True):
-        crashes = each
-        await watch.check()
-        seen.append(report.status().warnings)
-    (unknown,) = seen.pop(2)
-    assert seen == [last] * 4
-    assert (unknown.name, unknown.severity, bool(unknown.hint)) == ("OpenFiles", "warning", True)
-    assert ("s3cr3t" in unknown.message, "s3cr3t" in QUOTATION.sub("", unknown.message)) == (True, False)

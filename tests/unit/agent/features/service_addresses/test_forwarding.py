@@ -12,8 +12,10 @@ from kubefort.model.spec import Node, VipKey
 from kubefort.model.vip_services import Forwarding
 from kubefort.system.process import Output
 from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.service_addresses import address_status, forwarding
-from kubefort_agent.features.service_addresses.forwarding import ForwardingWatch, destinations
+from kubefort_agent.features.service_addresses.forwarding import ForwardingWatcher, destinations
+from kubefort_agent.system import Host
 
 from tests.support.agent.specs import make_cluster, make_spec
 
@@ -53,12 +55,15 @@ async def test_an_address_needs_rules_and_a_local_one_an_endpoint(
     server = await asyncio.start_server(health, NODE.address)
     ports = {"10.0.0.1": 0, "10.0.0.2": server.sockets[0].getsockname()[1], "10.0.0.3": 0}
     shared = tuple(ServiceAddress(each, "a/b", health_check_node_port=port) for each, port in ports.items())
-    spec, watch = make_spec(make_cluster(), node, service_addresses=shared), ForwardingWatch(lambda: None, tmp_path)
+    spec, watch = (
+        make_spec(make_cluster(), node, service_addresses=shared),
+        ForwardingWatcher(Scope(Host(tmp_path), Report("w1"), lambda: None)),
+    )
     path = tmp_path / vip_services.FORWARDING_PATH.relative_to("/")
     path.parent.mkdir(parents=True)
 
     async def check() -> Forwarding:
-        await watch.check(spec)
+        await watch.poll(spec)
         return vip_services.load_forwarding(path)
 
     assert await check() == Forwarding(ready=frozenset({"10.0.0.1"}))
@@ -88,13 +93,13 @@ async def test_a_slow_kube_proxy_changes_nothing_until_it_answers_or_its_time_is
     monkeypatch.setattr(forwarding, "has_endpoint", lambda *_: answers.get())
     monkeypatch.setattr(forwarding, "programmed", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(forwarding, "_WAIT_S", 0.01)
-    path, watch = forwarding_file(tmp_path), ForwardingWatch(lambda: None, tmp_path)
+    path, watch = forwarding_file(tmp_path), ForwardingWatcher(Scope(Host(tmp_path), Report("w1"), lambda: None))
     shared = (ServiceAddress("10.0.0.1", "a/b", health_check_node_port=30000),)
 
     async def checks(limit: int) -> Forwarding:
         cluster = make_cluster(failover=Failover(reset_after_seconds=limit))
         for _ in range(10):
-            await watch.check(make_spec(cluster, NODE, service_addresses=shared))
+            await watch.poll(make_spec(cluster, NODE, service_addresses=shared))
         return vip_services.load_forwarding(path)
 
     assert await checks(300) == Forwarding(ready=ADDRESS)
@@ -115,7 +120,9 @@ async def test_rules_that_cannot_be_listed_are_not_missing(
     monkeypatch.setattr(forwarding, "run", run)
     monkeypatch.setattr(forwarding, "_WAIT_S", 60)
     path, shared = forwarding_file(tmp_path), (ServiceAddress("10.0.0.1", "a/b"),)
-    await ForwardingWatch(lambda: None, tmp_path).check(make_spec(make_cluster(), NODE, service_addresses=shared))
+    await ForwardingWatcher(Scope(Host(tmp_path), Report("w1"), lambda: None)).poll(
+        make_spec(make_cluster(), NODE, service_addresses=shared)
+    )
     assert vip_services.load_forwarding(path) == Forwarding(ready=ready)
 
 
@@ -123,9 +130,9 @@ async def test_a_process_that_keeps_not_responding_is_a_warning(tmp_path: Path) 
     shared = (ServiceAddress("10.0.0.1", "a/b"),)
     spec = make_spec(make_cluster(), NODE, service_addresses=shared, service_key=VipKey(1, "key"))
     report = Report("w1")
-    watch = address_status.ServiceWatch(report, lambda: spec, tmp_path)
-    await watch.check(spec)
+    watch = address_status.ServiceAddressWatcher(Scope(Host(tmp_path), report, lambda: spec))
+    await watch.check_and_report()
     assert report.status().warnings == ()
     for _ in range(10):
-        await watch.check(spec)
+        await watch.check_and_report()
     assert [each.name for each in report.status().warnings] == [address_status.NOT_RESPONDING]

@@ -123,7 +123,9 @@ async def test_each_order_stops_one_more_group(host: Host, runtime: Runtime, bin
         await asyncio.sleep(0.01)
         for index, step in enumerate(STEPS[:-1]):
             shutdown.order(ShutDown(total_s=3600, left_s=3600, step=step))
-            await within(60, until(lambda: bool(report._shutdown and report._shutdown.done == step)))  # noqa: B023
+            await within(
+                60, until(lambda: bool(report.status().shutdown and report._published["shutdown"].done == step))
+            )
             assert runtime.log == [each for group in expected[: index + 1] for each in group]
         assert (reconciler.cancelled(), managing.done()) == (True, False)
         assert POWER_OFF not in binaries.calls("systemctl")
@@ -149,8 +151,8 @@ async def test_a_restarted_agent_that_hears_nothing_powers_off_although_steps_ha
     async with agent(host) as (shutdown, report):
         assert shutdown.has_begun
         await powers_off(binaries)
-    assert report._shutdown is not None
-    assert len(report._shutdown.warnings) >= 3
+    assert report.status().shutdown is not None
+    assert len(report._published["shutdown"].warnings) >= 3
     assert set(runtime.timeouts.values()) <= {0}
 
 
@@ -163,7 +165,7 @@ async def test_a_restarted_agent_keeps_the_order_of_the_pods_without_the_api_ser
     monkeypatch.delattr(kubelet_api, "read")
     async with agent(host) as (shutdown, report):
         shutdown.order(ShutDown(total_s=3600, left_s=3600, step="applications"))
-        await within(60, until(lambda: report._shutdown == ShutdownStatus("applications")))
+        await within(60, until(lambda: report.status().shutdown == ShutdownStatus("applications")))
     assert runtime.log == ["pg_ctl stop", "postgres", "proxy"]
 
 

@@ -9,7 +9,9 @@ from kubefort.model.cluster import Cluster, Role, VirtualIP
 from kubefort.model.document import encode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.features.virtual_ip.vip_status import VipWatch, new_events
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.features.virtual_ip.vip_status import VipWatcher, new_events
+from kubefort_agent.system import Host
 from kubefort_agent.vip import client
 
 STARTED = 1_800_000_000.0  # 2027-01-15T08:00:00Z
@@ -21,12 +23,13 @@ def event(time: float, reason: str, message: str) -> dict[str, object]:
 
 
 class Bench:
-    """A VipWatch whose fake kubefort-vip returns `status`."""
+    """A VipWatcher whose fake kubefort-vip returns `status`."""
 
     def __init__(self) -> None:
         self.report = Report("cp1")
         self.status: dict[str, object] = {}
-        self.watch = VipWatch(self.report, lambda: None)
+        self.spec = spec()
+        self.watch = VipWatcher(Scope(Host(), self.report, lambda: self.spec))
 
     async def ask(self) -> dict[str, object]:
         return dict(self.status)
@@ -35,7 +38,7 @@ class Bench:
         self.status = {"events": list(events), **status} if events or status else {}
         self.report.events.clear()
         self.report.changed.clear()
-        await self.watch.check(spec())
+        await self.watch.check_and_report()
         causes = [str(each["message"]) for each in events]
         return [
             (each.reason, next(cause for cause in causes[::-1] if cause in each.message)) for each in self.report.events
@@ -133,7 +136,8 @@ async def test_a_timeout_on_a_busy_host_leaves_the_holder_unknown(
 @pytest.mark.parametrize("changes", [{"role": "worker"}, {"stage": "etcd"}, {"cluster": Cluster("v1.36.2")}])
 async def test_host_without_kubefort_vip_is_not_polled(bench: Bench, changes: dict[str, Any]) -> None:
     await bench.poll(state="active", holder=True)
-    await bench.watch.check(spec(**changes))
+    bench.spec = spec(**changes)
+    await bench.watch.check_and_report()
     assert bench.report.status().vip == {}
 
 

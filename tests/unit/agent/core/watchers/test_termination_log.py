@@ -12,7 +12,7 @@ from kubefort.model.cluster import Cluster, ComponentSettings, RunMode
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.status import Condition
 from kubefort_agent.core.reconcile.report import REPORT_INTERVAL_S, SLOW_S, Report
-from kubefort_agent.core.reconcile.termination_log import TerminationLogs
+from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries

@@ -1,0 +1,1 @@
+"""What runs beside the reconciler: the contract of a watcher, its supervision, and the probes of the components."""

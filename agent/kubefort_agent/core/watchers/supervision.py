@@ -1,0 +1,55 @@
+"""Run each watcher in its thread, and report those that keep failing."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Iterable
+from typing import TypeVar
+
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+from kubefort.model.text import quoted
+from kubefort.system.supervisor import Supervisor
+
+from kubefort_agent.core.reconcile.converge import Outcome
+from kubefort_agent.core.watchers.conditions import ConditionWatcher
+from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
+
+W = TypeVar("W", bound=HostWatcher)
+
+
+class Watchers:
+    """One watcher of each of the `kinds`."""
+
+    def __init__(self, kinds: Iterable[type[HostWatcher]], scope: Scope) -> None:
+        self._all = [kind(dataclasses.replace(scope, host=scope.host.for_thread())) for kind in kinds]
+        self._report = scope.report
+        self.supervisor = Supervisor(self._report_failures)
+
+    def __getitem__(self, kind: type[W]) -> W:
+        return next(each for each in self._all if isinstance(each, kind))
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        await asyncio.gather(*map(self._run, self._all))
+
+    async def after_pass(self, spec: NodeSpec, outcome: Outcome) -> None:
+        """Tell the watchers of a reconcile pass, before its outcome is reported."""
+        for each in self._all:
+            if outcome.applied and each.follows_changes:
+                each.due.set()
+        await self[ConditionWatcher].expect(spec, outcome)
+
+    async def _run(self, watcher: HostWatcher) -> None:
+        try:
+            await self.supervisor.run(watcher, lambda: watcher.thread.run(watcher.check_and_report()))
+        finally:
+            watcher.thread.close()
+
+    def _report_failures(self) -> None:
+        found = (
+            Check("WatcherFailed", "warning", f"the watcher {name} keeps failing: {quoted('its error', error[:400])}")
+            for name, error in sorted(self.supervisor.failing.items())
+        )
+        self._report.warn("supervisor", tuple(found))

@@ -1,0 +1,68 @@
+"""The contract of whatever runs beside the reconciler. kubefort_agent.features.registry lists the watchers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kubefort.errors import Unavailable
+from kubefort.model.spec import NodeSpec
+from kubefort.model.status import Check
+from kubefort.system.supervisor import Watcher
+
+from kubefort_agent.core.components.probes import Probe
+from kubefort_agent.core.reconcile.report import Report
+from kubefort_agent.system import Host
+from kubefort_agent.system.loop_thread import LoopThread
+
+Found = Iterable[Check] | None
+"""A watcher's findings, which replace those of its last check. None keeps them."""
+
+
+@dataclass(frozen=True)
+class Scope:
+    """What a feature may use of the agent. `clock` returns monotonic seconds."""
+
+    host: Host
+    report: Report
+    spec: Callable[[], NodeSpec | None]
+    probes: Callable[[NodeSpec], Sequence[Probe]] = lambda _: ()
+    clock: Callable[[], float] = time.monotonic
+
+    def require_spec(self) -> NodeSpec:
+        """Return the spec. Raises Unavailable if the host has none."""
+        if (spec := self.spec()) is None:
+            raise Unavailable(f"{self.report.host_name} has not received its spec yet", "try again in a moment")
+        return spec
+
+
+class HostWatcher(Watcher):
+    """A watcher of the agent. `check` runs in a thread of its own, so it may block. No other method may.
+
+    The findings of a watcher that fails stay, because nothing has shown that they are over.
+
+    Attributes:
+        follows_changes: Whether a check is due at once when the reconciler has changed the host.
+    """
+
+    follows_changes: ClassVar[bool] = False
+
+    def __init__(self, scope: Scope) -> None:
+        self._host, self._report, self._spec, self._clock = scope.host, scope.report, scope.spec, scope.clock
+        self.thread = LoopThread(self.name)
+
+    async def check(self) -> Found:
+        """Check once, and return the findings. Give other results to `Report.publish`, and reset them in `forget`."""
+        raise NotImplementedError
+
+    async def check_and_report(self) -> None:
+        """Check once in the caller's thread, and put the findings into the status."""
+        self._host.clear_caches()
+        if (found := await self.check()) is not None:
+            self._report.warn(self.name, tuple(found))
+
+    def _spec_to_heal(self) -> NodeSpec | None:
+        """Return the spec, or None while a disk may be missing: what is in its place is not damaged state."""
+        return None if self._report.waits_for_disk else self._spec()

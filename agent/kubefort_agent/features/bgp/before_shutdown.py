@@ -1,0 +1,44 @@
+"""Make the routers prefer other hosts as soon as a shutdown begins.
+
+The kubelet stops the pods, and the API server's, before systemd stops kubefort-vip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from kubefort.model import vip_services
+from kubefort.model.vip import SOCKET_PATH, VipRequest
+
+from kubefort_agent.core.watchers.watcher import HostWatcher
+from kubefort_agent.system import boot
+from kubefort_agent.vip import client
+
+HOLD_S = 600.0
+
+
+class ShutdownWatcher(HostWatcher):
+    """Listens to logind while the host announces an address. The listener outlasts a check, so it misses nothing."""
+
+    name, interval_s = "bgp-shutdown", 2.0
+
+    run_dir: Path = SOCKET_PATH.parent
+    _listener: asyncio.Task[None] | None = None
+
+    async def check(self) -> None:
+        spec = self._spec()
+        if spec and (any(each.mode == "bgp" for each in spec.vips) or any(each.bgp for each in spec.service_addresses)):
+            listener = self._listener = self._listener or asyncio.create_task(self._leave_at_shutdown())
+            if (await asyncio.wait({listener}, timeout=self.interval_s))[0]:
+                self._listener = None
+                listener.result()
+        elif self._listener is not None:
+            self._listener.cancel()
+            self._listener = None
+
+    async def _leave_at_shutdown(self) -> None:
+        await boot.wait_for_shutdown()
+        await client.leave_services(self.run_dir / vip_services.SOCKET_PATH.name, HOLD_S)
+        if (spec := self._spec()) is not None and spec.vips and not spec.runs_vrrp:
+            await client.ask(VipRequest(command="move", hold_s=HOLD_S), self.run_dir / SOCKET_PATH.name)

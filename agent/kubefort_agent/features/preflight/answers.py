@@ -1,0 +1,45 @@
+"""Answer the coordinator's request to check another version, virtual IP, BGP peers or address pool."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+import msgspec
+from kubefort.model import bounds
+from kubefort.model.bgp import Bgp
+from kubefort.model.cluster import VirtualIP
+from kubefort.model.document import decode
+from kubefort.model.service_addresses import ServiceLoadBalancer
+from kubefort.model.spec import Upgrade
+from kubefort.model.status import Check
+from kubefort.v1 import fleet_pb2
+
+from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT
+from kubefort_agent.core.reconcile.reconciler import Preflight
+from kubefort_agent.core.watchers.watcher import Scope
+from kubefort_agent.system.loop_thread import LoopThread
+
+if TYPE_CHECKING:
+    from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
+
+
+async def answer(scope: Scope, preflight: Preflight, stub: FleetServiceAsyncStub, asked: fleet_pb2.RunChecks) -> None:
+    with contextlib.closing(LoopThread("preflight")) as thread:
+        checks = bounds.encode(await thread.run(_check(scope, preflight, asked)), bounds.MAX_ANSWER_BYTES)
+    await stub.ReportChecks(fleet_pb2.ReportChecksRequest(id=asked.id, checks=checks), timeout=CALL_TIMEOUT)
+
+
+async def _check(scope: Scope, preflight: Preflight, asked: fleet_pb2.RunChecks) -> tuple[Check, ...]:
+    # Imported lazily to save memory.
+    from kubefort_agent.features.bgp.checks import can_use
+    from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
+
+    host, spec, what = scope.host.for_thread(), scope.require_spec(), "the preflight request"
+    if asked.vip:
+        return tuple(await next_virtual_ip(host, spec, decode(asked.vip, VirtualIP, what)))
+    if asked.bgp:
+        return tuple(await can_use(host, spec, decode(asked.bgp, Bgp, what).peers))
+    if asked.pools:
+        return tuple(unusable_pools(host, spec, decode(asked.pools, ServiceLoadBalancer, what)))
+    return await preflight(host, msgspec.structs.replace(spec, upgrade=decode(asked.upgrade, Upgrade, what)).upgraded)

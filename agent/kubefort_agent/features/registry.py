@@ -1,0 +1,48 @@
+"""The list of everything that runs beside the reconciler."""
+
+from __future__ import annotations
+
+from kubefort_agent.core.link.identity import IdentityWatcher
+from kubefort_agent.core.watchers.conditions import ConditionWatcher
+from kubefort_agent.core.watchers.watcher import HostWatcher
+from kubefort_agent.features.bgp.before_shutdown import ShutdownWatcher
+from kubefort_agent.features.bgp.session_status import BgpWatcher
+from kubefort_agent.features.healing.kubelet_state import KubeletWatcher
+from kubefort_agent.features.healing.pod_leftovers import LeftoverWatcher
+from kubefort_agent.features.healing.runtime_damage import ContainerdWatcher, DockerWatcher
+from kubefort_agent.features.healing.tokens import TokenWatcher
+from kubefort_agent.features.health.certificates import CertificateWatcher
+from kubefort_agent.features.health.disks import DiskWatcher, EtcdDataWatcher
+from kubefort_agent.features.health.etcd_metrics import EtcdMetricsWatcher
+from kubefort_agent.features.health.host_health import HealthWatcher
+from kubefort_agent.features.health.neighbor_table import NeighborTableWatcher
+from kubefort_agent.features.health.owner_settings import SettingsWatcher
+from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
+from kubefort_agent.features.reboot.required import RebootWatcher
+from kubefort_agent.features.service_addresses.address_status import ServiceAddressWatcher
+from kubefort_agent.features.service_addresses.forwarding import ForwardingWatcher
+from kubefort_agent.features.virtual_ip.vip_status import VipWatcher
+
+WATCHERS: tuple[type[HostWatcher], ...] = (
+    ConditionWatcher,
+    IdentityWatcher,
+    KubeletWatcher,
+    ContainerdWatcher,
+    DockerWatcher,
+    LeftoverWatcher,
+    TokenWatcher,
+    HealthWatcher,
+    CertificateWatcher,
+    DiskWatcher,
+    EtcdDataWatcher,
+    EtcdMetricsWatcher,
+    NeighborTableWatcher,
+    SettingsWatcher,
+    RuntimeWatcher,
+    RebootWatcher,
+    VipWatcher,
+    ServiceAddressWatcher,
+    ForwardingWatcher,
+    BgpWatcher,
+    ShutdownWatcher,
+)

@@ -1,0 +1,93 @@
+"""Run coroutines in other threads, so that a blocking call, such as one to a dead disk, delays nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+async def on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+    """Await `work` on any event loop. A cancellation waits until the work has ended; a second one abandons it."""
+    started: list[asyncio.Task[T]] = []
+    finished: Future[asyncio.Task[T]] = Future()
+
+    def start() -> None:
+        started.append(loop.create_task(work))
+        started[0].add_done_callback(finished.set_result)
+
+    loop.call_soon_threadsafe(start)
+    ended = asyncio.wrap_future(finished)
+    try:
+        await asyncio.wait({ended})
+    except asyncio.CancelledError:
+        if not finished.done():
+            loop.call_soon_threadsafe(lambda: started[0].cancel())
+            await asyncio.wait({ended})
+        raise
+    return ended.result().result()
+
+
+class LoopThread:
+    """A thread with an event loop of its own. It starts on demand, and never keeps the process from exiting."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work` in this thread. See `on_loop`."""
+        if self._loop is None:
+            self._loop = asyncio.new_event_loop()
+            self._loop.set_default_executor(_DaemonThreads())
+            threading.Thread(target=_serve, args=(self._loop,), name=self._name, daemon=True).start()
+        return await on_loop(self._loop, work)
+
+    def close(self) -> None:
+        """Cancel the remaining tasks and end the thread, without waiting for it."""
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._loop = None
+
+
+def _serve(loop: asyncio.AbstractEventLoop) -> None:
+    with asyncio.Runner(loop_factory=lambda: loop):
+        loop.run_forever()
+
+
+class _DaemonThreads(ThreadPoolExecutor):
+    """Starts a thread for each `asyncio.to_thread`. A pool keeps idle threads, and waits at exit for one that hangs."""
+
+    def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def work() -> None:
+            try:
+                future.set_result(call(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001 - the caller gets it
+                future.set_exception(error)
+
+        threading.Thread(target=work, daemon=True).start()
+        return future
+
+
+class SharedEvent(asyncio.Event):
+    """An event that any thread may set. Only one event loop waits for it."""
+
+    _waiting: asyncio.AbstractEventLoop | None = None
+    _thread = 0
+
+    async def wait(self) -> Any:
+        self._thread, self._waiting = threading.get_ident(), asyncio.get_running_loop()
+        return await super().wait()
+
+    def set(self) -> None:
+        if self._waiting is None or self._thread == threading.get_ident():
+            super().set()
+        elif not self._waiting.is_closed():
+            self._waiting.call_soon_threadsafe(super().set)
