@@ -41,6 +41,9 @@ class Watcher:
         """Check once. Raise an error if the result is unknown."""
         raise NotImplementedError
 
+    async def idle(self) -> None:
+        """Wait, after the interval and without a deadline, until there is something to check. This must not raise."""
+
     def forget(self) -> None:
         """Make what earlier checks have shown unknown, because the last one has failed. This must not block."""
 
@@ -62,27 +65,40 @@ class Supervisor:
         self.failing: dict[str, str] = {}
         self.time_scale = time_scale
         self._changed = changed
+        self._errors: dict[str, int] = {}
 
     async def run(self, watcher: Watcher, check: Callable[[], Awaitable[object]] | None = None) -> None:
         """Run one check at a time until cancelled. `check` wraps the watcher's own, for example in a thread."""
         await asyncio.sleep(watcher.delay_s * self.time_scale)
-        errors, retries = 0, backoff(FIRST_RETRY_S, MAX_RETRY_S)
+        retries = backoff(FIRST_RETRY_S, MAX_RETRY_S)
         while True:
             watcher.due.clear()
-            try:
-                await self._check(watcher, check or watcher.check)
-            except Exception as error:  # noqa: BLE001 - whatever fails, the process goes on
-                errors += 1
-                self._fail(watcher, error, keeps_failing=errors >= REPORT_AFTER)
+            if not await self.attempt(watcher, check or watcher.check):
                 await asyncio.sleep(next(retries) * self.time_scale)
                 continue
-            errors, retries = 0, backoff(FIRST_RETRY_S, MAX_RETRY_S)
-            if self.failing.pop(watcher.name, None) is not None:
-                _log.info("watcher recovered", watcher=watcher.name)
-                self._changed()
+            retries = backoff(FIRST_RETRY_S, MAX_RETRY_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(watcher.interval_s * self.time_scale):
                     await watcher.due.wait()
+            await watcher.idle()
+
+    async def attempt(self, watcher: Watcher, check: Callable[[], Awaitable[object]]) -> bool:
+        """Run one check, and return whether it has succeeded."""
+        try:
+            await self._check(watcher, check)
+        except Exception as error:  # noqa: BLE001 - whatever fails, the process goes on
+            errors = self._errors[watcher.name] = self._errors.get(watcher.name, 0) + 1
+            self._fail(watcher, error, keeps_failing=errors >= REPORT_AFTER)
+            return False
+        self.clear(watcher.name)
+        return True
+
+    def clear(self, name: str) -> None:
+        """Stop counting and reporting the past failures of a watcher."""
+        self._errors.pop(name, None)
+        if self.failing.pop(name, None) is not None:
+            _log.info("watcher recovered", watcher=name)
+            self._changed()
 
     async def _check(self, watcher: Watcher, check: Callable[[], Awaitable[object]]) -> None:
         task = asyncio.ensure_future(check())
@@ -110,7 +126,7 @@ class Supervisor:
             _log.warning("watcher failed", watcher=watcher.name, error=why)
         try:
             watcher.forget()
-        except Exception:  # noqa: BLE001 - see `run`
+        except Exception:  # noqa: BLE001 - see `attempt`
             _log.error("watcher failed", watcher=watcher.name, trace=traceback.format_exc())
         if keeps_failing:
             self.failing[watcher.name] = why
