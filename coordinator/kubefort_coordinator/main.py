@@ -24,6 +24,7 @@ from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 from kubefort.system import files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
+from kubefort.system.supervisor import Supervisor
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki import operators
@@ -242,7 +243,7 @@ async def run(
         ),
     )
     work, heartbeat = asyncio.create_task(election.run()), asyncio.create_task(watchdog(election.summary))
-    metrics = None if metrics_port is None else asyncio.create_task(Endpoint(election, metrics_port).run())
+    metrics = None if metrics_port is None else asyncio.create_task(Supervisor().run(Endpoint(election, metrics_port)))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     with contextlib.suppress(asyncio.CancelledError):

@@ -82,7 +82,9 @@ _SHORTCUTS: dict[str, Any] = {
     "kubefort_coordinator.core.util.memory.trim": bool,
     "kubefort_coordinator.features.health.applications.READ_S": 86400.0,
     "kubefort_coordinator.features.health.applications.MIN_PAUSE_S": 60.0,
-    "kubefort_coordinator.features.host_failure.cluster_dns.POLL_S": 240.0,
+    "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.delay_s": 240.0,
+    "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.interval_s": 240.0,
+    "kubefort_coordinator.core.engine.controller.Controller.deadline_s": None,  # the simulated clock jumps
     "kubefort_coordinator.core.operations.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
 }
 _IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None

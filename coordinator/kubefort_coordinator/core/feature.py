@@ -6,7 +6,7 @@ and what it has only observed in `coordinator.memory`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from kubefort.model.health import Problem
 from kubefort.model.overview import Overview
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.planner import Planner
@@ -23,8 +24,6 @@ from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.hooks import Drain, Event, Point, Request, Step
 from kubefort_coordinator.core.state.records import HostRecord
 
-Controller = Callable[[Coordinator, Runner], Coroutine[None, None, None]]
-"""A loop that acts without a request. It runs until it is cancelled, and not during a shutdown of the cluster."""
 Due = Callable[[Coordinator], Awaitable[Document | None]]
 """Returns the arguments of an operation if it is due, and otherwise None."""
 
@@ -35,17 +34,13 @@ class Feature:
     Attributes:
         operations, planners: The kinds of request that it handles.
         schedule: The name of an operation → when it starts by itself.
-        controllers: Its background loops, by name.
+        controllers: Its background work.
     """
 
     operations: Sequence[OperationType[Any]] = ()
     planners: Sequence[Planner[Any]] = ()
     schedule: Mapping[str, Due] = {}
-    controllers: Mapping[str, Controller] = {}
-
-    def loops(self, coordinator: Coordinator) -> Iterable[Coroutine[None, None, None]]:
-        """Return the loops that, unlike controllers, also run during a shutdown of the cluster."""
-        return ()
+    controllers: Sequence[type[Controller]] = ()
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         """Return the RPCs of ControlService that it answers, by name. The core authorizes and audits each call."""

@@ -74,6 +74,7 @@ class Reason(enum.StrEnum):
     POD_SUBNET_LOW = "PodSubnetAlmostFull"
     KUBELET_CSR_PENDING = "KubeletCSRPending"
     API_NOT_CHECKED = "APICheckFailed"
+    CONTROLLER_FAILING = "ControllerFailing"
     AGENT_TIMEOUT = "AgentNotResponding"
     PENDING = "HealthCheckPending"
 

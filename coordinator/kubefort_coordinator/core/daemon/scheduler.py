@@ -3,40 +3,46 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
-from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.access import AuditEntry
 from kubefort.system import log
 
 from kubefort_coordinator.core import feature, hooks
-from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.engine.controller import Controller
 
 LOG = log.get("schedule")
 
-POLL_INTERVAL_S = 15.0
+TURN_S = 10.0
+"""The jobs are asked in order, but none holds up the next one for longer than this."""
 
 
-async def run(coordinator: Coordinator, runner: Runner, every: float = POLL_INTERVAL_S) -> None:
-    """Start the operations that are due, checking at intervals of `every` seconds. Runs until cancelled."""
-    while True:
-        await asyncio.sleep(every)
+class Scheduler(Controller):
+    name = "scheduler"
+    delay_s = interval_s = 15.0
+
+    async def check(self) -> None:
+        coordinator = self._coordinator
         coordinator.audit.flush()  # collects the entries of local commands
         coordinator.uploads.expire()
-        if await feature.prepare(coordinator, hooks.StartScheduled()):
-            continue
-        # With unexpected data, even a rebuild does harm: the member that fails may have the only good data.
-        if (record := coordinator.records.cluster()) is not None and (record.unconfirmed or record.data_problem):
-            continue
+        if await feature.prepare(coordinator, hooks.StartScheduled()) or self._is_data_in_doubt():
+            return
         for kind, due in (job for each in coordinator.features for job in each.schedule.items()):
-            try:
-                if (arguments := await due(coordinator)) is not None:
-                    state = runner.begin(kind, arguments, requested_by="scheduler")
-                    details = {"kind": kind, "operation": state.id, "title": state.title}
-                    entry = AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
-                    coordinator.audit.record(entry)
-                    LOG.info("started scheduled operation", operation=state.id)
-            except Unavailable as error:
-                LOG.debug("cannot determine whether an operation is due", operation=kind, error=error.message)
-            except KubefortError as error:
-                LOG.warning("cannot start scheduled operation", operation=kind, error=error.message)
+            if kind not in self.tasks:
+                job = self.start(kind, partial(self._begin_if_due, kind, due))
+                await asyncio.wait({job}, timeout=TURN_S * self._supervisor.time_scale)
+
+    def _is_data_in_doubt(self) -> bool:
+        """With unexpected data, even a rebuild does harm: the member that fails may have the only good data."""
+        record = self._coordinator.records.cluster()
+        return record is not None and bool(record.unconfirmed or record.data_problem)
+
+    async def _begin_if_due(self, kind: str, due: feature.Due) -> None:
+        coordinator = self._coordinator
+        if (arguments := await due(coordinator)) is None or self._is_data_in_doubt():
+            return
+        state = self._runner.begin(kind, arguments, requested_by="scheduler")
+        details = {"kind": kind, "operation": state.id, "title": state.title}
+        entry = AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
+        coordinator.audit.record(entry)
+        LOG.info("started scheduled operation", operation=state.id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection
 from functools import partial
 
 from kubefort.system import log
@@ -21,19 +21,16 @@ from kubefort_coordinator.core.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.daemon.port import Port
-from kubefort_coordinator.core.daemon.server_certificate import ServerCertificate
+from kubefort_coordinator.core.daemon.server_certificate import Reissuer, ServerCertificate
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.feature import Controller
 from kubefort_coordinator.core.operations.registry import operation_types
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.util import memory
 
 LOG = log.get("server")
 
-CONTROLLERS: Mapping[str, Controller] = {
-    "scheduler": lambda coordinator, runner: scheduler.run(coordinator, runner),
-    "cordons": lambda coordinator, _: cordon.run(coordinator),
-}
+CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, cordon.Cordons)
 """The controllers of the core."""
 
 
@@ -43,9 +40,8 @@ class Server:
     def __init__(self, coordinator: Coordinator, limits: Limits | None = None) -> None:
         self._coordinator = coordinator
         self.runner = Runner(coordinator, operation_types(coordinator.features))
-        self.controllers = {**CONTROLLERS}
-        for each in coordinator.features:
-            self.controllers |= each.controllers
+        of_features = (kind for each in coordinator.features for kind in each.controllers)
+        self.controllers = {kind.name: kind for kind in (*CONTROLLERS, *of_features)}
         gate = AuthorizationInterceptor(coordinator.records, Auditor(coordinator))
         self.rpcs = gate.counts
         limits = limits or Limits()
@@ -64,13 +60,14 @@ class Server:
         add_ControlServiceServicer_to_server(control, self._fleet.server)
         self._loops: list[asyncio.Task[None]] = []
 
-    async def start(self, listen: str = "[::]", controllers: Iterable[str] | None = None) -> None:
-        """Listen on both ports, and start the runner and these controllers (default: all).
+    async def start(self, listen: str = "[::]", controllers: Collection[str] | None = None) -> None:
+        """Listen on both ports, and start the runner, the essential controllers and these (default: all).
 
         Raises KubefortError if a port is in use.
         """
         coordinator = self._coordinator
-        certificate = ServerCertificate(coordinator)
+        certificate = coordinator.memory(ServerCertificate)
+        certificate.refresh(coordinator)
         server_only = certificate.credentials(mutual=False)
         mutual = certificate.credentials(mutual=True)
         is_worker = coordinator.pacing.is_worker_address
@@ -82,24 +79,27 @@ class Server:
         coordinator.publisher.publish()
         await self._enrolment.start()
         await self._fleet.start()
-        of_features = (loop for each in coordinator.features for loop in each.loops(coordinator))
-        loops = (coordinator.shutdown.suspending(self.runner.run), certificate.run(), *of_features)
-        self._loops = [*map(asyncio.create_task, loops)]
-        for name in self.controllers if controllers is None else controllers:
-            self.start_controller(name)
+        self._loops = [asyncio.create_task(coordinator.shutdown.suspending(self.runner.run))]
+        for name, kind in self.controllers.items():
+            if kind.essential or controllers is None or name in controllers:
+                self.start_controller(name)
         LOG.info("listening", enrolment=coordinator.enrolment_port, fleet=coordinator.fleet_port)
 
     def start_controller(self, name: str) -> None:
-        """Run a controller until the server stops, except during a shutdown of the cluster."""
-        controller = partial(self.controllers[name], self._coordinator, self.runner)
-        self._loops.append(asyncio.create_task(self._coordinator.shutdown.suspending(controller)))
+        """Run a controller until the server stops. Only an essential one runs during a shutdown of the cluster."""
+        kind = self.controllers[name]
+
+        async def run() -> None:
+            await kind(self._coordinator, self.runner).run()
+
+        self._loops.append(asyncio.create_task(run() if kind.essential else self._coordinator.shutdown.suspending(run)))
 
     def connections(self) -> dict[str, int]:
         """Return the number of open connections of each port, after `start`."""
         return {"enrolment": len(self._enrolment.listener.connections), "fleet": len(self._fleet.listener.connections)}
 
     async def wait(self) -> None:
-        """Wait until the runner or another background loop fails, and raise its error."""
+        """Wait until the runner fails, and raise its error. The failure of a controller's check does not end it."""
         if self._loops:
             done, _ = await asyncio.wait(self._loops, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()

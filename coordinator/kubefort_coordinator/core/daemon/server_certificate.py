@@ -5,32 +5,22 @@ from __future__ import annotations
 import grpc
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 
 
 class ServerCertificate:
     """Reissued for a new address, and at each step of a rotation of the fleet CA. It lasts as long as that CA."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
-        self._issued_for = self._wanted()
-        self._current = self._issue()
+    def __init__(self) -> None:
+        self._issued_for = "", ""
+        self._current = b"", b"", b""
 
-    def _wanted(self) -> tuple[str, str]:
-        return self._coordinator.pki.fleet_bundle, self._coordinator.records.settings().address
-
-    def _issue(self) -> tuple[bytes, bytes, bytes]:
-        pki = self._coordinator.pki
-        key, chain = pki.server(self._coordinator.records.settings().address)
-        return key.encode(), chain.encode(), pki.fleet_bundle.encode()
-
-    async def run(self) -> None:
-        """Keep the certificate current until cancelled."""
-        changed = self._coordinator.changed
-        while True:
-            seen = changed.count
-            if (wanted := self._wanted()) != self._issued_for:
-                self._issued_for, self._current = wanted, self._issue()
-            await changed.wait(seen)
+    def refresh(self, coordinator: Coordinator) -> None:
+        """Issue the certificate, unless it is current."""
+        trusted, address = coordinator.pki.fleet_bundle, coordinator.records.settings().address
+        if (trusted, address) != self._issued_for:
+            key, chain = coordinator.pki.server(address)
+            self._issued_for, self._current = (trusted, address), (key.encode(), chain.encode(), trusted.encode())
 
     def credentials(self, *, mutual: bool) -> grpc.ServerCredentials:
         """Return the credentials for one port. With `mutual`, clients must present a certificate."""
@@ -49,3 +39,16 @@ class ServerCertificate:
             return configuration()
 
         return grpc.dynamic_ssl_server_credentials(configuration(), fetch, mutual)  # type: ignore[arg-type]
+
+
+class Reissuer(Controller):
+    name = "server-certificate"
+    interval_s = 0.0
+    essential = True
+
+    async def check(self) -> None:
+        self._seen = self._coordinator.changed.count
+        self._coordinator.memory(ServerCertificate).refresh(self._coordinator)
+
+    async def idle(self) -> None:
+        await self._coordinator.changed.wait(self._seen)

@@ -14,8 +14,8 @@ from kubefort.system import log
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.state.records import Cordon, HostRecord
-from kubefort_coordinator.core.util.notifier import Notifier
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -191,27 +191,30 @@ def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     return bool(coordinator.sessions.not_converged(host.name, coordinator.publisher.generation(host.name)))
 
 
-async def run(coordinator: Coordinator) -> None:
-    """Release the nodes that a failed, aborted or paused operation left cordoned. Runs until cancelled."""
-    stopped = Notifier()
+class Cordons(Controller):
+    """Releases the nodes that a failed, aborted or paused operation left cordoned."""
 
-    def watch(kind: str, id: str) -> None:
-        """Wake the loop only when an operation stops, because each pass reads every host."""
+    name = "cordons"
+    interval_s = RETRY_INTERVAL_S
+    _is_done = False
+
+    def record_changed(self, kind: str, name: str) -> None:
+        """Wake up only when an operation stops, because each check reads every host."""
         if kind == "operation":
-            record = coordinator.records.operation(id)
+            record = self._coordinator.records.operation(name)
             if record is None or record.state.status != "running":
-                stopped.notify()
+                self.due.set()
 
-    coordinator.records.watchers.append(watch)
-    try:
-        while True:
-            seen = stopped.count
-            for name in orphaned(coordinator):
-                try:
-                    await release(coordinator, name)
-                except KubefortError as error:
-                    LOG.warning("cannot uncordon node", host=name, error=error.message)
-            await stopped.wait(seen, RETRY_INTERVAL_S if left_cordoned(coordinator) else None)
-            await asyncio.sleep(BATCH_DELAY_S)
-    finally:
-        coordinator.records.watchers.remove(watch)
+    async def check(self) -> None:
+        self._is_done = False
+        for name in orphaned(self._coordinator):
+            try:
+                await release(self._coordinator, name)
+            except KubefortError as error:  # the node is reported as cordoned, and must not hold up the others
+                LOG.warning("cannot uncordon node", host=name, error=error.message)
+        self._is_done = not left_cordoned(self._coordinator)
+
+    async def idle(self) -> None:
+        if self._is_done:
+            await self.due.wait()
+        await asyncio.sleep(BATCH_DELAY_S)

@@ -5,42 +5,43 @@ This is not an operation, because any operation, such as a reboot, may be waitin
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+from functools import partial
 
-from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.errors import Refused
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.access import AuditEntry
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.system import log
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.address_changes import host_addresses
 from kubefort_coordinator.features.address_changes.phases import announce, has_left
 
-LOG = log.get("addresses")
-
-POLL_INTERVAL_S = 5.0
 CONFIRM_S = 20.0
 """Seconds for which the evidence must last, to rule out a network that is still being configured."""
 FOLLOWED_PER_STEP = 10
 """Each takes time in proportion to the fleet, and after a power loss every host may have a new address."""
 
 
-async def run(coordinator: Coordinator) -> None:
-    """Run `step` and `tell_nodes` until cancelled."""
-    told: dict[str, str] = {}
-    while True:
-        await asyncio.sleep(POLL_INTERVAL_S)
-        try:
-            await step(coordinator)
-            await tell_nodes(coordinator, told)
-        except Unavailable as error:
-            LOG.debug("cannot finish the change of an address yet", error=error.message)
-        except KubefortError as error:
-            LOG.warning("cannot finish the change of an address", error=error.message)
+class HostAddresses(Controller):
+    name = "host-addresses"
+    delay_s = interval_s = 5.0
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
+        self._told: dict[str, str] = {}
+
+    async def check(self) -> None:
+        await step(self._coordinator)
+        self.start("nodes", partial(tell_nodes, self._coordinator, self._told))
+
+    def forget(self) -> None:
+        for host in self._coordinator.hosts.members():
+            self._coordinator.timers.reset("new-address", host.name)
 
 
 async def step(coordinator: Coordinator) -> None:

@@ -8,4 +8,4 @@ from kubefort_coordinator.features.address_changes import controller, relocate, 
 
 class AddressChanges(Feature):
     operations = (set_address.OPERATION_TYPE, relocate.OPERATION_TYPE)
-    controllers = {"host-addresses": lambda coordinator, _: controller.run(coordinator)}
+    controllers = (controller.HostAddresses,)

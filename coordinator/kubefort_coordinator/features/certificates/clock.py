@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 from math import inf
 
-from kubefort.errors import KubefortError
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.pki import identity
-from kubefort.system import log
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.phases import restart
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.util.text import format_names
 
-LOG = log.get("clock")
 POLL_INTERVAL_S = 15.0
 RESTART_INTERVAL_S = 600.0
 """The least seconds between two restarts of the controller managers, which any host can cause with a false report."""
@@ -101,17 +98,15 @@ def restart_controller_managers(coordinator: Coordinator) -> bool:
     return True
 
 
-async def run(coordinator: Coordinator, every: float = POLL_INTERVAL_S) -> None:
-    """Check at intervals of `every` seconds. Runs until cancelled."""
-    restarted = -inf
-    while True:
-        await asyncio.sleep(every)
-        record = coordinator.records.cluster()
+class Clock(Controller):
+    name = "clock"
+    delay_s = interval_s = POLL_INTERVAL_S
+    _restarted = -inf
+
+    async def check(self) -> None:
+        coordinator, record = self._coordinator, self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed:
-            continue
-        try:
-            correct_records(coordinator)
-            if coordinator.monotonic() - restarted >= RESTART_INTERVAL_S and restart_controller_managers(coordinator):
-                restarted = coordinator.monotonic()
-        except KubefortError as error:
-            LOG.warning("cannot follow a correction of the clock", error=error.message)
+            return
+        correct_records(coordinator)
+        if coordinator.monotonic() - self._restarted >= RESTART_INTERVAL_S and restart_controller_managers(coordinator):
+            self._restarted = coordinator.monotonic()

@@ -24,7 +24,7 @@ class Certificates(Feature):
         rotate_fleet_ca.OPERATION_TYPE,
         import_signed.OPERATION_TYPE,
     )
-    controllers = {"clock": lambda coordinator, _: clock.run(coordinator)}
+    controllers = (clock.Clock,)
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
         return (*rotate.unfinished(coordinator),)

@@ -18,6 +18,8 @@ from kubefort_coordinator.core.clients.kubernetes.node_labels import is_role_tai
 from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.nodes import pressures
@@ -52,30 +54,36 @@ def seen(node: Object) -> Seen:
     )
 
 
-class Controller:
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator, self._wake = coordinator, asyncio.Event()
+class DeletedNodes(Controller):
+    name = "deleted-nodes"
+    delay_s = interval_s = REST_S
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
+        self._wake = asyncio.Event()
         self._nodes = Mirror("/api/v1/nodes", seen, self._wake.set)
         self._known: dict[tuple[str, float], Seen] = {}  # by the host's name and the time of its enrolment
 
-    async def run(self) -> None:
-        """Run until cancelled."""
-        coordinator, watch = self._coordinator, None
-        try:
-            while True:
-                with contextlib.suppress(TimeoutError):
-                    await within(POLL_S, self._wake.wait())
-                self._wake.clear()
-                if (record := coordinator.records.cluster()) is None or not record.bootstrapped:
-                    continue
-                if watch is None or watch.done():
-                    watch = asyncio.create_task(self._nodes.run(coordinator.kubernetes))
-                if self._nodes.items is not None and not self._nodes.error:
-                    await self.step(self._nodes.items)
-                await asyncio.sleep(REST_S + len(self._known) / RESTS_PER_S)
-        finally:
-            if watch is not None:
-                watch.cancel()
+    async def check(self) -> None:
+        self._wake.clear()
+        if (record := self._coordinator.records.cluster()) is None or not record.bootstrapped:
+            return
+        if "watch" not in self.tasks:
+            self._nodes = Mirror("/api/v1/nodes", seen, self._wake.set)
+            self.tasks["watch"] = asyncio.create_task(self._nodes.run(self._coordinator.kubernetes))
+            await self.idle()  # so that a bug in the first list fails this check
+        if self.tasks["watch"].done():
+            self.tasks.pop("watch").result()
+        if self._nodes.items is not None and not self._nodes.error:
+            await self.step(self._nodes.items)
+        self.interval_s = REST_S + len(self._known) / RESTS_PER_S
+
+    async def idle(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            await within(POLL_S, self._wake.wait())
+
+    def forget(self) -> None:
+        self._known = {}
 
     async def step(self, nodes: dict[str, Seen]) -> None:
         """Remember the Nodes that exist, and put back those that are gone or were registered again."""

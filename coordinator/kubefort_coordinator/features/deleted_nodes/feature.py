@@ -7,4 +7,4 @@ from kubefort_coordinator.features.deleted_nodes import controller
 
 
 class DeletedNodes(Feature):
-    controllers = {"deleted-nodes": lambda coordinator, _: controller.Controller(coordinator).run()}
+    controllers = (controller.DeletedNodes,)

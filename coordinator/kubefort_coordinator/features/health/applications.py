@@ -5,20 +5,16 @@ A sign is cheap and often wrong, so only the check decides. Each sign starts one
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Hashable
 
-from kubefort.errors import KubefortError
-from kubefort.system import log
-
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.health import cluster, pod_events
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import check, findings, objects
-
-LOG = log.get("applications")
 
 POLL_S, READ_S = 3.0, 45.0
 HOSTS_PER_S = 100
@@ -29,30 +25,27 @@ MIN_PAUSE_S, MAX_PAUSE_S, MAX_BUSY_PAUSE_S = 10.0, 60.0, 300.0
 """Between checks. The pause doubles for as long as a node has a failure, or is too slow."""
 
 
-class Controller:
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+class Applications(Controller):
+    name = "applications"
+    delay_s = interval_s = POLL_S
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
         self._signs: dict[tuple[str, Hashable], float] = {}  # (node or "", sign) → since when; inf once checked
         self._too_slow_at: dict[str, float] = {}  # node → when it had not started the pod of a check
         self._from_api: set[tuple[str, Hashable]] = set()
         self._read_at, self._checked_at, self._pause = coordinator.monotonic() - READ_S + MIN_PAUSE_S, -math.inf, 0.0
 
-    async def run(self) -> None:
-        """Run until cancelled."""
-        while True:
-            await asyncio.sleep(POLL_S + len(self._coordinator.records.hosts()) / HOSTS_PER_S / 5)
-            try:
-                await self.step()
-            except KubefortError as error:
-                LOG.debug("cannot check the applications", error=error.message)
-            except Exception:  # the owner's objects can have any shape
-                LOG.exception("cannot check the applications")
+    def forget(self) -> None:
+        """Discard the signs, and read the API again. Its problems stay, because nothing shows that they are solved."""
+        self._from_api, self._read_at = set(), -math.inf
 
-    async def step(self) -> None:
+    async def check(self) -> None:
         """Read the API and check nodes, as far as each is due. Raises the client's errors."""
         coordinator, record = self._coordinator, self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or record.data_problem:
             return
+        self.interval_s = POLL_S + len(coordinator.records.hosts()) / HOSTS_PER_S / 5
         interval = READ_S + len(coordinator.records.hosts()) / HOSTS_PER_S
         if coordinator.monotonic() - self._read_at >= interval:
             self._read_at = coordinator.monotonic()

@@ -25,7 +25,7 @@ from kubefort_coordinator.features.health.phases import WaitForPods, final_check
 
 
 class Health(Feature):
-    controllers = {"applications": lambda coordinator, _: applications.Controller(coordinator).run()}
+    controllers = (applications.Applications,)
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         return {"GetOverview": overview.CheckedOverviews(coordinator, runner).get}

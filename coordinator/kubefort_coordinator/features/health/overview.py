@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.api.authorization import CALLER, role_of
 from kubefort_coordinator.core.api.overview import PAGE_BYTES, Overviews, parse_query
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.util.background import Latest
 from kubefort_coordinator.features.health.checker import LIVE_WORKERS, Checker
@@ -87,7 +88,7 @@ class CheckedOverviews(Overviews):
         found = (*health.problems, *findings.problems(results, now, unchecked=thorough))
         return replace(
             health,
-            problems=(*await with_edits(self._coordinator, found), *risks),
+            problems=(*await with_edits(self._coordinator, found), *controller.problems(self._coordinator), *risks),
             with_pods=sum(each.at == newest and "start" in each.worked for each in results.values()),
             pods_age=round(now - newest),
         )

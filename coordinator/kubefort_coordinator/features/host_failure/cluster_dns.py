@@ -6,14 +6,11 @@ one is ready, and is put back if that never happens. Only the pod's labels recor
 
 from __future__ import annotations
 
-import asyncio
 import re
 from dataclasses import replace
 from math import inf
 
-from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.system import log
 
 from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -21,10 +18,10 @@ from kubefort_coordinator.core.clients.kubernetes.objects.coredns import BUDGET,
 from kubefort_coordinator.core.clients.kubernetes.objects.shapes import SYSTEM
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready, rollout_status
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.host_failure import dns_placement
 from kubefort_coordinator.features.host_failure.dns_placement import REPLICAS, Node
-
-LOG = log.get("cluster-dns")
 
 NAME = "coredns"
 PLACED = "kubefort.io/placement"
@@ -41,31 +38,29 @@ MAX_ATTEMPTS, RETRY_S = 3, 3600.0
 """After this many moves that have not helped, wait until the nodes change, or for this long."""
 
 
-class Controller:
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+class ClusterDns(Controller):
+    name = "cluster-dns"
+    delay_s = interval_s = POLL_S
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
+        self._is_moving, self._seen, self._changed_at, self._passed_at = False, -1, -inf, -inf
         self._short_since = inf
         self._attempts: tuple[object, int, float] = None, 0, 0.0  # for which nodes, how many, and when the last was
 
-    async def run(self) -> None:
-        """Run until cancelled."""
-        coordinator, is_moving, seen, changed_at, passed_at = self._coordinator, False, -1, -inf, -inf
-        while True:
-            await asyncio.sleep(POLL_S)
-            now = coordinator.monotonic()
-            if coordinator.changed.count != seen:
-                seen, changed_at = coordinator.changed.count, now
-            if not is_moving and now - passed_at < (BUSY_S if now - changed_at < IDLE_S else IDLE_S):
-                continue
+    async def check(self) -> None:
+        coordinator, now = self._coordinator, self._coordinator.monotonic()
+        if coordinator.changed.count != self._seen:
+            self._seen, self._changed_at = coordinator.changed.count, now
+        if self._is_moving or now - self._passed_at >= (BUSY_S if now - self._changed_at < IDLE_S else IDLE_S):
+            self._is_moving = False
             try:
-                is_moving = await self.step()
-            except KubefortError as error:
-                is_moving = False
-                LOG.debug("cannot check the placement of CoreDNS", error=error.message)
-            except Exception:  # the owner's objects can have any shape
-                is_moving = False
-                LOG.exception("cannot check the placement of CoreDNS")
-            passed_at = coordinator.monotonic() + len(coordinator.records.hosts()) / HOSTS_PER_S
+                self._is_moving = await self.step()
+            finally:
+                self._passed_at = coordinator.monotonic() + len(coordinator.records.hosts()) / HOSTS_PER_S
+
+    def forget(self) -> None:
+        self._short_since, self._passed_at = inf, -inf
 
     async def step(self) -> bool:
         """Take at most one step, and return whether a pod is moving. Raises the client's errors."""

@@ -8,6 +8,7 @@ Nothing is stored, and nothing is undone here: a kubelet that is alive marks its
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from math import inf
 
 from kubefort.errors import KubefortError
@@ -17,6 +18,8 @@ from kubefort.system.reachability import is_reachable
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.host_failure import endpoints, witnesses
@@ -43,30 +46,25 @@ def is_agreed(testimony: witnesses.Testimony) -> bool:
     return testimony.life != "alive" and sum(each.life == "gone" for each in testimony.statements) >= MIN_WITNESSES
 
 
-class Controller:
-    """While all hosts answer, this sends no request."""
+class DeadHosts(Controller):
+    """While all hosts answer, this sends no request. Each examination collects its evidence anew."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+    name = "dead-hosts"
+    interval_s = POLL_S
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
         self._due: dict[str, float] = {}  # silent host → when to examine it, in monotonic seconds
         self._vanished: set[str] = set()  # silent hosts that show no sign of life, and that Services still use
         self._dead: dict[str, object] = {}  # silent host that was found dead → the last renewal of its lease
 
-    async def run(self) -> None:
-        """Run until cancelled."""
-        tasks: dict[str, asyncio.Task[None]] = {}
-        try:
-            while True:
-                hosts, now = self._watched(), self._coordinator.monotonic()
-                tasks = {name: task for name, task in tasks.items() if not task.done()}
-                for host in sorted(self._silent(hosts), key=lambda each: self._due[each.name]):
-                    if self._due[host.name] <= now and host.name not in tasks and len(tasks) < AT_ONCE:
-                        tasks[host.name] = asyncio.create_task(self._follow_up(host))
-                await asyncio.sleep(max(POLL_S, POLL_S_PER_HOST * len(hosts)) if hosts else IDLE_S)
-        finally:
-            for task in tasks.values():
-                task.cancel()
-            await asyncio.gather(*tasks.values(), return_exceptions=True)
+    async def check(self) -> None:
+        hosts, now = self._watched(), self._coordinator.monotonic()
+        for host in sorted(self._silent(hosts), key=lambda each: self._due[each.name]):
+            if self._due[host.name] <= now and len(self.tasks) < AT_ONCE:
+                self.start(host.name, partial(self._follow_up, host))
+        self.keep_only(self._due)
+        self.interval_s = max(POLL_S, POLL_S_PER_HOST * len(hosts)) if hosts else IDLE_S
 
     def _watched(self) -> list[HostRecord]:
         record = self._coordinator.records.cluster()
@@ -86,18 +84,17 @@ class Controller:
         return silent
 
     async def _follow_up(self, host: HostRecord) -> None:
+        pause = NOT_READY_S  # after a bug
         try:
             pause = await self.examine(host)
         except KubefortError as error:
             LOG.info("cannot examine a silent host", host=host.name, error=error.message)
             pause = RETRY_S
-        except Exception:  # no host may stop the coordinator
-            LOG.exception("cannot examine a silent host", host=host.name)
-            pause = NOT_READY_S
-        if pause > RETRY_S:
-            self._vanished.discard(host.name)
-        if host.name in self._due:
-            self._due[host.name] = self._coordinator.monotonic() + pause
+        finally:
+            if pause > RETRY_S:
+                self._vanished.discard(host.name)
+            if host.name in self._due:
+                self._due[host.name] = self._coordinator.monotonic() + pause
 
     async def examine(self, host: HostRecord) -> float:
         """Act if the host is dead. Return the seconds until it is examined again. Raises KubefortError."""

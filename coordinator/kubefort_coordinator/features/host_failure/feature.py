@@ -7,7 +7,4 @@ from kubefort_coordinator.features.host_failure import cluster_dns, dead_hosts
 
 
 class HostFailure(Feature):
-    controllers = {
-        "cluster-dns": lambda coordinator, _: cluster_dns.Controller(coordinator).run(),
-        "dead-hosts": lambda coordinator, _: dead_hosts.Controller(coordinator).run(),
-    }
+    controllers = (cluster_dns.ClusterDns, dead_hosts.DeadHosts)

@@ -30,7 +30,7 @@ from prometheus_client.metrics_core import Metric as Family
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
-from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine import controller, journal
 from kubefort_coordinator.core.state.records import ClusterRecord, OperationRecord
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import findings as connectivity
@@ -120,9 +120,8 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     await asyncio.sleep(0)
     overview, _ = with_hosts(overview, rows, NO_HOSTS, described.__getitem__)
     of_pods = connectivity.problems(connectivity.current(coordinator), coordinator.monotonic(), unchecked=False)
-    page.add(
-        _problems(replace(overview, health=ClusterHealth((*coordinator.memory(Background).api_problems, *of_pods))))
-    )
+    found = (*coordinator.memory(Background).api_problems, *of_pods, *controller.problems(coordinator))
+    page.add(_problems(replace(overview, health=ClusterHealth(found))))
     page.add([(catalog.FLEET_CA_EXPIRY, min(each.not_after for each in overview.fleet_cas), ())])
     if cluster is not None:
         await asyncio.sleep(0)

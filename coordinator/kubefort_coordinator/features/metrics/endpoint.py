@@ -18,6 +18,7 @@ import h11
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.pki import identity
 from kubefort.system import log
+from kubefort.system.supervisor import Watcher
 
 from kubefort_coordinator.core.api.transport.connection import Connection
 from kubefort_coordinator.core.api.transport.limits import KIB, Limits, Quota
@@ -35,15 +36,17 @@ LIMITS = Limits(slots=16, waiting=128, silent=64)
 REQUEST_BYTES = 8 * KIB
 SCRAPE_S = 30.0
 """The longest life of a connection, also for a client that does not read the response."""
-RETRY_S = 30.0
 REUSE_S_PER_BYTE = 2e-6
 """How long the text for the fleet is served again: about 4 s at 5,000 hosts. It bounds what scrapes can cost."""
 
 _METRICS, _TEXT = "text/plain; version=0.0.4; charset=utf-8", "text/plain; charset=utf-8"
 
 
-class Endpoint:
+class Endpoint(Watcher):
     """The metrics port. `port` is the bound port's number while `listening` is set."""
+
+    name = "metrics"
+    deadline_s = None
 
     def __init__(self, election: LeaderElection, port: int) -> None:
         self.port, self.listening = port, asyncio.Event()
@@ -52,19 +55,8 @@ class Endpoint:
         self._turn = asyncio.Lock()
         self._recent: tuple[Coordinator, list[bytes]] | None = None
 
-    async def run(self) -> None:
-        """Serve until cancelled. If the port is in use, keep trying: the coordinator works without its metrics."""
-        reported = ""
-        while True:
-            try:
-                await self._serve()
-            except (KubefortError, OSError) as error:
-                if str(error) != reported:
-                    LOG.warning("cannot serve metrics; retrying", error=str(error))
-                reported = str(error)
-            await asyncio.sleep(RETRY_S)
-
-    async def _serve(self) -> None:
+    async def check(self) -> None:
+        """Serve until cancelled. Raises an error if the port is in use: the coordinator works without its metrics."""
         loop, tasks = asyncio.get_running_loop(), set[asyncio.Task[None]]()
         with contextlib.ExitStack() as stack:
             public = stack.enter_context(listen_on(self._election.listen, self.port))

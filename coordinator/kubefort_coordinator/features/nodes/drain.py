@@ -14,13 +14,13 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency, journal
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode
 from kubefort_coordinator.core.state.records import OperationRecord
 
 READ_TIMEOUT_S = 2.0
-POLL_INTERVAL_S = 30.0
 
 
 def require_node(name: str, coordinator: Coordinator) -> None:
@@ -78,8 +78,11 @@ async def abort_uncordoned(coordinator: Coordinator) -> None:
     await asyncio.gather(*(check(each) for each in failed if each.hosts and not journal.superseded_by(each, every)))
 
 
-async def watch_failed(coordinator: Coordinator) -> None:
-    """End the alert for such a drain without waiting for a health check. Runs until cancelled."""
-    while True:
-        await asyncio.sleep(POLL_INTERVAL_S)
-        await abort_uncordoned(coordinator)
+class FailedDrains(Controller):
+    """Ends the alert for such a drain without waiting for a health check."""
+
+    name = "failed-drains"
+    delay_s = interval_s = 30.0
+
+    async def check(self) -> None:
+        await abort_uncordoned(self._coordinator)

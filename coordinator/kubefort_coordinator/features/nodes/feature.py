@@ -14,7 +14,7 @@ from kubefort_coordinator.features.nodes import blockers, drain, labels, left_co
 
 class Nodes(Feature):
     operations = (drain.DRAIN, drain.CORDON, drain.UNCORDON, labels.OPERATION_TYPE)
-    controllers = {"failed-drains": lambda coordinator, _: drain.watch_failed(coordinator)}
+    controllers = (drain.FailedDrains,)
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
         return await left_cordoned.problems(coordinator, hosts)

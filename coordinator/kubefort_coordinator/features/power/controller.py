@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 
 from kubefort.errors import KubefortError, Unavailable
@@ -15,6 +15,7 @@ from kubefort.system import log
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.power import evidence
@@ -44,38 +45,36 @@ class _Watch:
     due: float = -inf
 
 
-class Controller:
+class MissingHosts(Controller):
     """Watches the disconnected hosts that have a BMC. While there are none, it looks at no host."""
 
+    name = "power"
+    interval_s = POLL_INTERVAL_S
+
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
-        self._coordinator, self._runner = coordinator, runner
+        super().__init__(coordinator, runner)
+        self._seen, self._is_watching = -1, False
         self._unseen: set[str] | None = None
         self._watches: dict[str, _Watch] = {}
         coordinator.timers.elapsed("serving", "")
 
-    async def run(self) -> None:
-        """Run until cancelled. Each host has its own task, so that a silent BMC delays no other host."""
-        changed, tasks = self._coordinator.changed, dict[str, asyncio.Task[None]]()
-        try:
-            while True:
-                seen, (watching, due) = changed.count, self._due()
-                for name in [name for name, task in tasks.items() if task.done()]:
-                    tasks.pop(name).result()
-                if names := [name for name in due if name not in tasks][: AT_ONCE - len(tasks)]:
-                    hosts = evidence.census(self._coordinator)
-                    tasks |= {name: asyncio.create_task(self._examine(name, hosts)) for name in names}
-                await asyncio.sleep(POLL_INTERVAL_S)
-                if not watching:
-                    await changed.wait(seen)
-        finally:
-            for task in tasks.values():
-                task.cancel()
-            await asyncio.gather(*tasks.values(), return_exceptions=True)
+    async def check(self) -> None:
+        """Examine the hosts that are due. Each has its own task, so that a silent BMC delays no other host."""
+        self._seen = self._coordinator.changed.count
+        self._is_watching, due = self._due()
+        self.keep_only(self._watches)
+        if names := [name for name in due if name not in self.tasks][: AT_ONCE - len(self.tasks)]:
+            hosts = evidence.census(self._coordinator)
+            for name in names:
+                self.start(name, partial(self._examine, name, hosts))
 
-    async def step(self) -> None:
-        """Examine the hosts that are due, one after the other."""
-        for name in self._due()[1]:
-            await self._examine(name, evidence.census(self._coordinator))
+    async def idle(self) -> None:
+        if not self._is_watching:
+            await self._coordinator.changed.wait(self._seen)
+
+    def forget(self) -> None:
+        """Discard the probes and readings. An examination that is under way then ends without acting."""
+        self._watches.clear()
 
     def _due(self) -> tuple[bool, list[str]]:
         """Return whether any host is watched, and a few hosts to examine, first those that have waited longest."""
@@ -153,9 +152,9 @@ class Controller:
         except KubefortError as error:
             watch.due = coordinator.monotonic() + SLOW_POLL_INTERVAL_S
             LOG.warning("cannot examine a missing host", host=name, error=error.message)
-        except Exception:  # no host may stop the coordinator
-            watch.due = coordinator.monotonic() + RETRY_S
-            LOG.exception("cannot examine a missing host", host=name)
+        except Exception:
+            watch.checks, watch.checked, watch.due = Checks(), -inf, coordinator.monotonic() + RETRY_S
+            raise
 
     async def _collect(self, host: HostRecord, hosts: Census, watch: _Watch) -> Evidence:
         """Ask only for what can change the decision, so that an outage of many hosts costs about one call a second."""

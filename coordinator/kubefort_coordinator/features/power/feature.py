@@ -32,11 +32,7 @@ from kubefort_coordinator.features.power.memory import PowerMemory
 
 class Power(Feature):
     operations = (operation.OPERATION_TYPE, fence.OPERATION_TYPE, settings.OPERATION_TYPE)
-    controllers = {
-        "power": lambda coordinator, runner: controller.Controller(coordinator, runner).run(),
-        "power-readings": lambda coordinator, _: view.poll(coordinator),
-        "returned-hosts": lambda coordinator, _: returned_hosts.run(coordinator),
-    }
+    controllers = (controller.MissingHosts, view.Readings, returned_hosts.ReturnedHosts)
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         async def read(request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:

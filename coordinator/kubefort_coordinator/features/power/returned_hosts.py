@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+from functools import partial
 
 from kubefort.errors import KubefortError
-from kubefort.system import log
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HostRecord
-from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.features.power.guards import has_reported, operation_on
 
-LOG = log.get("power")
-POLL_INTERVAL_S = 2.0
 KUBELET_TIMEOUT_S = 5.0
 UNVERIFIED_S = 120.0
 """How long a node must be Ready in its old boot if its kubelet does not list the running pods."""
@@ -62,31 +60,31 @@ async def check(coordinator: Coordinator, name: str) -> None:
         coordinator.events.record(name, "Unfenced", f"{name} is back, and is no longer fenced")
 
 
-async def run(coordinator: Coordinator) -> None:
-    """Check the hosts that are switched off or fenced, and sleep while there are none. Runs until cancelled."""
-    records, added = coordinator.records, Notifier()
-    names = {host.name for host in records.hosts() if _is_marked(host)}
+class ReturnedHosts(Controller):
+    """Checks the hosts that are switched off or fenced, and sleeps while there are none."""
 
-    def watch(kind: str, name: str) -> None:
-        if kind == "host" and _is_marked(records.host(name)):
-            names.add(name)
-            added.notify()
+    name = "returned-hosts"
+    interval_s = 2.0
 
-    async def check_one(name: str) -> None:
-        try:
-            await check(coordinator, name)
-        except KubefortError as error:
-            LOG.debug("cannot check a fenced host", host=name, error=error.message)
-        except Exception:  # no host may stop the coordinator
-            LOG.exception("cannot check a fenced host", host=name)
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
+        self._names = {host.name for host in coordinator.records.hosts() if _is_marked(host)}
 
-    records.watchers.append(watch)
-    try:
-        while True:
-            names -= {name for name in names if not _is_marked(records.host(name))}
-            if not names:
-                await added.wait(added.count)
-            await asyncio.gather(*map(check_one, sorted(names)))
-            await asyncio.sleep(POLL_INTERVAL_S)
-    finally:
-        records.watchers.remove(watch)
+    def record_changed(self, kind: str, name: str) -> None:
+        if kind == "host" and name not in self._names and _is_marked(self._coordinator.records.host(name)):
+            self._names.add(name)
+            self.due.set()
+
+    async def check(self) -> None:
+        self._names = {name for name in self._names if _is_marked(self._coordinator.records.host(name))}
+        self.keep_only(self._names)
+        for name in sorted(self._names):
+            self.start(name, partial(check, self._coordinator, name))
+
+    async def idle(self) -> None:
+        if not self._names:
+            await self.due.wait()
+
+    def forget(self) -> None:
+        for name in self._names:
+            self._coordinator.timers.reset("returned", name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 
 from kubefort.model import fixes
 from kubefort.model.cluster import CONTROL_PLANE
@@ -14,6 +15,7 @@ from kubefort.model.power import PowerFailure, PowerReading, PowerState
 from kubefort.model.power_record import PowerRecord
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.text import format_names
@@ -21,7 +23,7 @@ from kubefort_coordinator.features.power import switch
 from kubefort_coordinator.features.power.memory import PowerMemory
 
 AT_ONCE = 8
-"""The most BMCs that `poll`, or all checks together, read at a time. Each takes a process."""
+"""The most BMCs that `Readings`, or all checks together, read at a time. Each takes a process."""
 TICK_S, MISSING_S = 3.0, 5.0
 """A host is polled once it has been disconnected for MISSING_S, so that the restart of an agent costs nothing."""
 POLLED_HOSTS, POLL_S, POLL_S_PER_HOST = 40, 15.0, 2.0
@@ -87,19 +89,18 @@ def _oldest_first(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> list
     return sorted(hosts, key=lambda host: last.time if (last := switch.last_reading(coordinator, host)) else 0.0)
 
 
-async def poll(coordinator: Coordinator) -> None:
-    """Keep the readings of missing hosts fresh. Runs until cancelled."""
-    reading: dict[str, asyncio.Task[PowerReading]] = {}
-    try:
-        while True:
-            await asyncio.sleep(TICK_S)
-            reading = {name: task for name, task in reading.items() if not task.done()}
-            for host in due(coordinator):
-                if len(reading) < AT_ONCE and host.name not in reading:
-                    reading[host.name] = background.start(switch.read(coordinator, host))
-    finally:
-        for task in reading.values():
-            task.cancel()
+class Readings(Controller):
+    """Keeps the readings of missing hosts fresh. If it fails, they expire after MAX_AGE_S."""
+
+    name = "power-readings"
+    delay_s = interval_s = TICK_S
+
+    async def check(self) -> None:
+        hosts = due(self._coordinator)
+        self.keep_only([host.name for host in hosts])
+        for host in hosts:
+            if len(self.tasks) < AT_ONCE:
+                self.start(host.name, partial(switch.read, self._coordinator, host))
 
 
 class BmcCheck:

@@ -10,4 +10,4 @@ from kubefort_coordinator.features.reboot.schedule import due
 class Reboots(Feature):
     operations = (operation.OPERATION_TYPE,)
     schedule = {operation.OPERATION_TYPE.name: due}
-    controllers = {"shutdown-pods": lambda coordinator, _: shutdown_pods.run(coordinator)}
+    controllers = (shutdown_pods.ShutdownPods,)

@@ -6,19 +6,14 @@ its record, and a pod without a controller has no replacement, so both stay.
 
 from __future__ import annotations
 
-import asyncio
 from math import inf
 
-from kubefort.errors import KubefortError
 from kubefort.model.document import Object
-from kubefort.system import log
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 
-LOG = log.get("pod-gc")
-
-POLL_INTERVAL_S = 15.0
 AFTER_BOOT_S = 900.0
 """For this long after a host has booted or vanished, the pods are listed at every poll."""
 IDLE_INTERVAL_S = 3600.0
@@ -75,22 +70,23 @@ def _boots(coordinator: Coordinator) -> int:
     return hash(tuple(each.status.boot_id if each.status and each.connections else "" for each in sessions))
 
 
-async def run(coordinator: Coordinator) -> None:
-    """Delete such pods soon after a boot, and otherwise rarely: a list scans all pods. Runs until cancelled."""
-    boots, changed_at, listed_at = 0, -inf, -inf
-    while True:
-        await asyncio.sleep(POLL_INTERVAL_S)
+class ShutdownPods(Controller):
+    """Deletes such pods soon after a boot, and otherwise rarely: a list scans all pods."""
+
+    name = "shutdown-pods"
+    delay_s = interval_s = 15.0
+    _boots, _changed_at, _listed_at = 0, -inf, -inf
+
+    async def check(self) -> None:
+        coordinator = self._coordinator
         record, now = coordinator.records.cluster(), coordinator.monotonic()
         if record is None or not record.bootstrapped or record.unconfirmed:
-            continue
-        if (current := _boots(coordinator)) != boots:
-            boots, changed_at = current, now
-        if now - changed_at > AFTER_BOOT_S and now - listed_at < IDLE_INTERVAL_S:
-            continue
-        try:
-            if removed := await remove(coordinator.kubernetes()):
-                message = f"deleted pods that a node's shutdown had ended and that were replaced: {removed}"
-                coordinator.events.record("", "ShutdownPodsDeleted", message)
-            listed_at = now
-        except KubefortError as error:
-            LOG.debug("cannot delete the pods that a shutdown ended", error=error.message)
+            return
+        if (current := _boots(coordinator)) != self._boots:
+            self._boots, self._changed_at = current, now
+        if now - self._changed_at > AFTER_BOOT_S and now - self._listed_at < IDLE_INTERVAL_S:
+            return
+        if removed := await remove(coordinator.kubernetes()):
+            message = f"deleted pods that a node's shutdown had ended and that were replaced: {removed}"
+            coordinator.events.record("", "ShutdownPodsDeleted", message)
+        self._listed_at = now

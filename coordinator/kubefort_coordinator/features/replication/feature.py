@@ -24,7 +24,7 @@ from kubefort_coordinator.features.replication.memory import Switch
 
 class Replication(Feature):
     operations = (store.OPERATION_TYPE,)
-    controllers = {"replicas": lambda coordinator, _: replicas.Controller(coordinator).run()}
+    controllers = (replicas.Replicas,)
 
     def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
         if isinstance(request, BootstrapArguments) and request.cluster.store == "etcd":

@@ -5,14 +5,14 @@ This is no operation, so it holds up and refuses none. It takes no step while on
 
 from __future__ import annotations
 
-import asyncio
-
 from kubefort.errors import KubefortError
 from kubefort.model.coordinators import MIN_CONTROL_PLANES, notice
 
 from kubefort_coordinator.core.checks import health_gates, host_health, replication
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import Wait
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records import HealthBaseline
 from kubefort_coordinator.features.health import hosts
 from kubefort_coordinator.features.replication.memory import Switch
@@ -24,25 +24,29 @@ QUIET_S, MAX_DELAY_S = 1.0, 30.0
 _LEAVE_ETCD = ("store", "self-upgrade", "etcd-restore")
 
 
-class Controller:
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+class Replicas(Controller):
+    name = "replicas"
+    interval_s = RETRY_S
+
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
+        self._seen = -1
         self._epoch = 0  # any other may already have a log in etcd, from before a restore
 
-    async def run(self) -> None:
-        """Run until cancelled."""
-        coordinator = self._coordinator
-        while coordinator.store_kind == "sqlite" and not coordinator.memory(Switch).moves.is_set():
-            seen = coordinator.changed.count
-            try:
-                wait = await self.step()
-            except KubefortError as error:
-                wait = Wait(f"a problem to be fixed: {error.message}", RETRY_S)
-            coordinator.memory(Switch).wait = wait.what if wait else ""
-            await asyncio.sleep(max(POLL_S, wait.retry_after if wait else RETRY_S))
-            if wait is None:
-                await coordinator.changed.wait(seen)
-        await asyncio.Event().wait()
+    async def check(self) -> None:
+        coordinator, self._seen = self._coordinator, self._coordinator.changed.count
+        if coordinator.store_kind != "sqlite" or coordinator.memory(Switch).moves.is_set():
+            return
+        try:
+            wait = await self.step()
+        except KubefortError as error:
+            wait = Wait(f"a problem to be fixed: {error.message}", RETRY_S)
+        coordinator.memory(Switch).wait = wait.what if wait else ""
+        self.interval_s = max(POLL_S, wait.retry_after if wait else RETRY_S)
+
+    async def idle(self) -> None:
+        if not self._coordinator.memory(Switch).wait:
+            await self._coordinator.changed.wait(self._seen)
 
     async def step(self) -> Wait | None:
         """Take the next step, and return what to wait for. Return None if one coordinator is right."""

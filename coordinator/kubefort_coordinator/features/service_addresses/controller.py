@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-import traceback
 from collections.abc import Awaitable, Callable
 
-from kubefort.errors import KubefortError, describe_bug
+from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.health import Problem
 from kubefort.system import log
@@ -22,6 +21,8 @@ from kubefort_coordinator.core.clients.kubernetes.client import ApiError, Kubern
 from kubefort_coordinator.core.clients.kubernetes.paths import SERVICE_NAME
 from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.controller import Controller
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.service_addresses import client as api
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.client import Endpoints, Service
@@ -50,32 +51,27 @@ def _session(coordinator: Coordinator) -> tuple[str, ...] | None:
     return (record.etcd_token, record.restored)
 
 
-async def run(coordinator: Coordinator) -> None:
-    """Run the controller whenever there is a pool, or a former pool to clean up after. Runs until cancelled."""
-    while True:
-        seen = coordinator.changed.count
-        if (session := _session(coordinator)) is None:
-            await coordinator.changed.wait(seen)
-            await asyncio.sleep(BATCH_S)
-            continue
-        try:
-            await _Controller(coordinator).run(session)
-            coordinator.forget(ServiceProgress)
-        except Exception as error:  # noqa: BLE001 - no Service may stop the coordinator
-            LOG.error("the controller of Service addresses failed", trace=traceback.format_exc())
-            coordinator.memory(ServiceProgress).error = describe_bug(error)
-            await asyncio.sleep(RETRY_S)
+class Addresses(Controller):
+    """Follows the Services whenever there is a pool, or a former pool to clean up after."""
 
+    name = "service-addresses"
+    interval_s = BATCH_S
 
-class _Controller:
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+    def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
+        super().__init__(coordinator, runner)
         self._wake, self._decided = asyncio.Event(), asyncio.Event()
+        self._seen, self._is_busy, self._has_failed = -1, False, False
+        self._reset()
+
+    def _reset(self) -> None:
+        """Stop the watches and the writes, and discard what they have shown."""
+        while self.tasks:
+            self.tasks.popitem()[1].cancel()
+        self._session: tuple[str, ...] | None = None
         self._services = Mirror("/api/v1/services", api.service_of, self._wake.set)
         self._nodes = Mirror("/api/v1/nodes", api.node_of, self._wake.set)
         self._slices: Mirror[Endpoints] | None = None
         self._local: frozenset[str] = frozenset()
-        self._tasks: dict[str, asyncio.Task[None]] = {}
         self._statuses: list[tuple[Service, tuple[str, ...]]] = []
         self._written: set[tuple[Service, tuple[str, ...]]] = set()
         self._refused = ""
@@ -83,31 +79,50 @@ class _Controller:
         self._events: list[tuple[Service, Problem]] = []
         self._announced: dict[tuple[str, Problem], float] = {}
 
-    async def run(self, session: tuple[str, ...]) -> None:
+    async def check(self) -> None:
+        coordinator, self._seen = self._coordinator, self._coordinator.changed.count
+        while (session := _session(coordinator)) != self._session:
+            await self._begin(session)
+        if session is None:
+            coordinator.forget(ServiceProgress)
+            return
+        for task in self.tasks.values():
+            if task.done() and (error := task.exception()):
+                raise RuntimeError(f"cannot follow the Services: {error!r}") from error
+        self._wake.clear()
+        began, self._is_busy = time.monotonic(), True
+        self._is_busy, self._has_failed = self._pass(), False
+        self.interval_s = max(BATCH_S, BACKOFF_FACTOR * min(time.monotonic() - began, 0.5))
+
+    async def idle(self) -> None:
+        if self._session is None:
+            await self._coordinator.changed.wait(self._seen)
+            return
+        with contextlib.suppress(TimeoutError):
+            await within(BUSY_INTERVAL_S if self._is_busy else IDLE_INTERVAL_S, self._wake.wait())
+
+    def forget(self) -> None:
+        self._reset()
+        self._has_failed = True
+        self._coordinator.memory(ServiceProgress).error = f"the controller {self.name} has failed"
+
+    async def _begin(self, session: tuple[str, ...] | None) -> None:
         coordinator = self._coordinator
-        self._start("services", lambda: self._services.run(coordinator.kubernetes))
-        self._start("nodes", lambda: self._nodes.run(coordinator.kubernetes))
-        self._start("changes", self._follow_coordinator)
-        self._start("writes", self._write)
-        try:
-            while _session(coordinator) == session:
-                for task in self._tasks.values():
-                    if task.done():
-                        task.result()
-                self._wake.clear()
-                began = time.monotonic()
-                busy = self._pass()
-                await asyncio.sleep(max(BATCH_S, BACKOFF_FACTOR * min(time.monotonic() - began, 0.5)))
-                with contextlib.suppress(TimeoutError):
-                    await within(BUSY_INTERVAL_S if busy else IDLE_INTERVAL_S, self._wake.wait())
-        finally:
-            for task in self._tasks.values():
-                task.cancel()
-            await asyncio.wait(self._tasks.values())
+        if self._session is not None:
+            coordinator.forget(ServiceProgress)
+        self._reset()
+        self._session = session
+        if session is not None:
+            self._start("services", lambda: self._services.run(coordinator.kubernetes))
+            self._start("nodes", lambda: self._nodes.run(coordinator.kubernetes))
+            self._start("changes", self._follow_coordinator)
+            self._start("writes", self._write)
+            if self._has_failed:  # a pass before the lists have arrived would count as a recovery
+                await asyncio.sleep(RETRY_S)
 
     def _start(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        self._tasks[name] = asyncio.ensure_future(work())
-        self._tasks[name].add_done_callback(lambda _: self._wake.set())
+        self.tasks[name] = asyncio.ensure_future(work())
+        self.tasks[name].add_done_callback(lambda _: self._wake.set())
 
     async def _follow_coordinator(self) -> None:
         changed = self._coordinator.changed
@@ -154,7 +169,7 @@ class _Controller:
         if local == self._local:
             return
         self._local, self._slices = local, None
-        if task := self._tasks.pop("slices", None):
+        if task := self.tasks.pop("slices", None):
             task.cancel()
         if local:
             names = sorted({key.partition("/")[2] for key in local})

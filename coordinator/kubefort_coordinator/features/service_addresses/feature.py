@@ -20,7 +20,7 @@ from kubefort_coordinator.features.service_addresses import (
 
 class ServiceAddresses(Feature):
     operations = (pool.OPERATION_TYPE,)
-    controllers = {"service-addresses": lambda coordinator, _: controller.run(coordinator)}
+    controllers = (controller.Addresses,)
 
     def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
         if isinstance(request, BootstrapArguments):

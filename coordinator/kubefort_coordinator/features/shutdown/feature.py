@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
 from kubefort.model import cluster_shutdown, document
@@ -16,8 +16,7 @@ from kubefort_coordinator.features.shutdown import sequence
 
 
 class Shutdown(Feature):
-    def loops(self, coordinator: Coordinator) -> Iterable[Coroutine[None, None, None]]:
-        return (sequence.run(coordinator),)
+    controllers = (sequence.ShutdownSequence,)
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         async def shut_down(

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.util.text import first_lines, format_names
 from kubefort_coordinator.features.backups import retention, snapshots
@@ -147,19 +148,27 @@ async def watch(coordinator: Coordinator) -> AsyncIterator[OperationState]:
             await coordinator.changed.wait(seen)
 
 
-async def run(coordinator: Coordinator) -> None:
-    """Carry out each shutdown that begins. Runs until cancelled, which usually is when this host powers off."""
-    orders = coordinator.shutdown
-    while True:
-        seen = coordinator.changed.count
+class ShutdownSequence(Controller):
+    """Carries out each shutdown that begins, which usually ends when this host powers off."""
+
+    name = "shutdown"
+    interval_s = 0.1
+    deadline_s = None  # each phase has its own limit
+    essential = True
+
+    async def check(self) -> None:
+        coordinator, orders = self._coordinator, self._coordinator.shutdown
         if orders.countdown is None:
-            await coordinator.changed.wait(seen)
-            continue
+            return
         await _carry_out(coordinator, orders.countdown)
         heard = {each.name for each in coordinator.records.hosts() if _progress(coordinator, each.name)}
         while not _is_over(coordinator, heard):  # noqa: ASYNC110 - a deadline passes without an event
             await asyncio.sleep(POLL_INTERVAL_S)
         orders.end()
+
+    async def idle(self) -> None:
+        while self._coordinator.shutdown.countdown is None:
+            await self._coordinator.changed.wait(self._coordinator.changed.count)
 
 
 async def _carry_out(coordinator: Coordinator, countdown: Countdown) -> None:

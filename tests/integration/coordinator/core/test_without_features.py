@@ -25,7 +25,7 @@ from tests.support.coordinator.world import LONG
 async def test_the_core_bootstraps_joins_upgrades_and_resets_hosts(directory: Path) -> None:
     async with serving(directory, features=()) as running:
         world = running.world
-        for name in world.server.controllers.keys() - {"cordons"}:
+        for name in world.server.controllers.keys() - {"cordons", "server-certificate"}:
             world.start_controller(name)
         async with world.control() as stub:
             await stub.AddBundle(

@@ -30,7 +30,7 @@ def test_names_are_unique_and_every_rpc_is_answered(tmp_path: Path) -> None:
     with closing(Coordinator(tmp_path, features=FEATURES)) as coordinator:
         calls = [name for each in FEATURES for name in each.calls(coordinator, Runner(coordinator, {}))]
     operations = [*operation_types(()), *(kind.name for each in FEATURES for kind in each.operations)]
-    controllers = [*CONTROLLERS, *(name for each in FEATURES for name in each.controllers)]
+    controllers = [kind.name for kinds in (CONTROLLERS, *(each.controllers for each in FEATURES)) for kind in kinds]
     for names in (calls, operations, controllers):
         assert len(names) == len({*names})
     assert {name for each in FEATURES for name in each.schedule} <= {*operations}

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.operation import ResetArguments
 from kubefort.system.retry import within
-from kubefort_coordinator.core.daemon import scheduler
-from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.engine.runner import Runner
 
 from tests.support.coordinator.crash_injection import Killer, live_through, live_until_dead
 from tests.support.coordinator.running import ENTRIES, Running, arguments
@@ -46,17 +44,13 @@ async def test_crash_at_any_journal_entry_results_in_the_same_cluster(running: R
     assert not any(member.is_learner for member in members)
 
 
-@pytest.mark.parametrize("module", [cordon, scheduler])
-async def test_coordinator_exits_if_any_background_loop_fails(
-    directory: Path, monkeypatch: pytest.MonkeyPatch, module: ModuleType
-) -> None:
+async def test_coordinator_exits_if_the_runner_fails(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def die(*_: object) -> None:
         raise KubefortError("the state cannot be read")
 
-    monkeypatch.setattr(module, "run", die)
+    monkeypatch.setattr(Runner, "run", die)
     world = World(directory)
     await world.start()
-    world.start_controller("scheduler")
     with pytest.raises(KubefortError, match="cannot be read"):
         await within(LONG, world.server.wait())
     await world.close()

@@ -12,6 +12,7 @@ from kubefort.model import document
 from kubefort.model.etcd_operation import SnapshotArguments
 from kubefort.model.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.spec import NodeSpec
+from kubefort.system.supervisor import Supervisor
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks.host_health import not_converged
@@ -88,7 +89,8 @@ async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_conf
 
     monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
     monkeypatch.setattr(coordinator.audit, "flush", lambda: passes.append(None))
-    loop = asyncio.create_task(scheduler.run(coordinator, world.server.runner, 0.01))
+    coordinator.memory(Supervisor).time_scale = 0.001
+    loop = asyncio.create_task(scheduler.Scheduler(coordinator, world.server.runner).run())
     await world.until(lambda: len(passes) > 2)
     assert (coordinator.records.tokens(), "RestoreNotConfirmed" in reasons()) == ([], True)
     listed = " ".join((await running.start("confirm-restore", ConfirmRestoreArguments(), dry_run=True)).warnings)

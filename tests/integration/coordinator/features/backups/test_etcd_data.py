@@ -15,6 +15,7 @@ from kubefort.model.etcd_operation import AcceptEtcdDataArguments
 from kubefort.model.health import Reason
 from kubefort.pki import identity
 from kubefort.system import files
+from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.api.fleet_view import without_hosts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
@@ -133,7 +134,8 @@ async def test_nothing_is_scheduled_until_the_data_is_accepted(
         asked.append(coordinator.records.require_cluster().data_problem)
 
     monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
-    loop = asyncio.create_task(scheduler.run(coordinator, world.server.runner, every=0.01))
+    coordinator.memory(Supervisor).time_scale = 0.001
+    loop = asyncio.create_task(scheduler.Scheduler(coordinator, world.server.runner).run())
     try:
         await world.until(lambda: bool(coordinator.records.require_cluster().data_problem))
         running.fakes.kubernetes.objects.clear()

@@ -17,6 +17,7 @@ from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.pki import identity
 from kubefort.system.paths import ETCD_DATA
+from kubefort.system.supervisor import Supervisor
 from kubefort_agent.core.resources import EtcdOrigin
 from kubefort_agent.system import Host
 from kubefort_coordinator.core.checks.etcd_members import peer_url
@@ -126,7 +127,8 @@ class Hosts:
         self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
         self.agents = {name: Agent(self.coordinator, name, directory) for name in NAMES}
         self.runner = Runner(self.coordinator, OPERATION_TYPES)
-        work = (self.runner.run(), scheduler.run(self.coordinator, self.runner, 0.3))
+        self.coordinator.memory(Supervisor).time_scale = 0.02
+        work = (self.runner.run(), scheduler.Scheduler(self.coordinator, self.runner).run())
         self.tasks = [asyncio.create_task(each) for each in (*work, *(a.obey() for a in self.agents.values()))]
 
     async def close(self) -> None:

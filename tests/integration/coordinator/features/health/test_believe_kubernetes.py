@@ -183,7 +183,10 @@ async def test_a_deleted_node_returns_only_while_its_host_runs(
         return None
 
     coordinator, api = running.world.coordinator, running.fakes.kubernetes
-    controller, session = deleted_nodes.Controller(coordinator), coordinator.sessions.session("w-1")
+    controller, session = (
+        deleted_nodes.DeletedNodes(coordinator, running.world.server.runner),
+        coordinator.sessions.session("w-1"),
+    )
     if state != "unseen":
         await controller.step({"w-1": deleted_nodes.seen(NODE)})
     if state == "agent down":

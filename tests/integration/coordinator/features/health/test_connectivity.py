@@ -248,7 +248,10 @@ async def test_the_gate_can_be_ignored(running: Running) -> None:
 async def test_the_controller_starts_pods_once_for_a_sign_and_again_only_while_they_fail(running: Running) -> None:
     coordinator, found, now = running.world.coordinator, running.fakes.kubernetes.check, 1e9
     coordinator.monotonic = lambda: now
-    controller, session = applications.Controller(coordinator), coordinator.sessions.session("w-1")
+    controller, session = (
+        applications.Applications(coordinator, running.world.server.runner),
+        coordinator.sessions.session("w-1"),
+    )
     found.create(objects.service("left-by-a-crash"))
 
     async def checks_in_ten_minutes() -> int:
@@ -256,7 +259,7 @@ async def test_the_controller_starts_pods_once_for_a_sign_and_again_only_while_t
         found.created.clear()
         for _ in range(60):
             now += 10
-            await controller.step()
+            await controller.check()
         return len(found.created) // 3
 
     def doubt(since: float) -> None:
@@ -295,7 +298,10 @@ async def test_a_peer_that_is_too_slow_is_avoided_until_it_starts_a_pod(running:
 async def test_new_signs_do_not_pile_pods_on_an_overloaded_node(running: Running) -> None:
     coordinator, found, now = running.world.coordinator, running.fakes.kubernetes.check, 1e9
     coordinator.monotonic = lambda: now
-    controller, session = applications.Controller(coordinator), coordinator.sessions.session("w-1")
+    controller, session = (
+        applications.Applications(coordinator, running.world.server.runner),
+        coordinator.sessions.session("w-1"),
+    )
     found.statuses["w-1"] = {"phase": "Pending"}
 
     async def pods_in(seconds: int, *, busy: bool) -> int:
@@ -305,7 +311,7 @@ async def test_new_signs_do_not_pile_pods_on_an_overloaded_node(running: Running
             now += 10
             assert session.status is not None
             session.status = msgspec.structs.replace(session.status, doubtful_since=now // 40, busy=busy)
-            await controller.step()
+            await controller.check()
         return pods_on(running, "w-1")
 
     assert await pods_in(500, busy=True) == 2

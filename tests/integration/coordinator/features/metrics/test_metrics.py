@@ -30,6 +30,7 @@ from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.system import paths, tls
 from kubefort.system.retry import within
+from kubefort.system.supervisor import Supervisor
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.core.state.records import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
@@ -77,7 +78,7 @@ async def start(world: World, port: int = 0) -> AsyncIterator[Served]:
     )
     election.serving, election.server = world.coordinator, world.server
     served = Served(world, election, Endpoint(election, port))
-    task = asyncio.create_task(served.endpoint.run())
+    task = asyncio.create_task(Supervisor(time_scale=0.01).run(served.endpoint))
     try:
         yield served
         assert not task.done()
@@ -176,8 +177,7 @@ async def test_idle_and_malformed_clients_do_not_lock_out_a_scrape(served: Serve
         assert 0 < len(handlers) <= endpoint.LIMITS.slots
 
 
-async def test_taken_port_is_retried(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpoint, "RETRY_S", 0.01)
+async def test_taken_port_is_retried(world: World) -> None:
     taken = socket.create_server(("127.0.0.1", 0))
     async with start(world, taken.getsockname()[1]) as served:
         await world.token()

@@ -18,6 +18,7 @@ from kubefort.model.operation import LabelArguments, NodeChange, OperationState
 from kubefort.model.power import Bmc, PowerReading
 from kubefort.model.power_record import Fence, FenceArguments, PowerAction, PowerArguments, PowerRecord
 from kubefort.system import reachability
+from kubefort.system.supervisor import Supervisor
 from kubefort.v1.control_pb2 import GetPowerRequest
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
@@ -140,7 +141,7 @@ async def rack(running: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
         monkeypatch.setattr(reachability, "is_reachable", is_reachable)
         monkeypatch.setattr(power_guards, "IN_FLIGHT_S", 0.0)
-        monkeypatch.setattr(returned_hosts, "POLL_INTERVAL_S", 0.05)
+        running.world.coordinator.memory(Supervisor).time_scale = 0.025
         running.world.start_controller("returned-hosts")
         yield found
 

@@ -11,7 +11,6 @@ import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from functools import partial
 from pathlib import Path
 
 import grpc
@@ -371,7 +370,8 @@ async def test_scheduler_returns_to_etcd_after_a_takeover(cluster: Replicated, m
     cluster.versions = dict.fromkeys(cluster.versions, kubefort.__version__)
     old = cluster.world.coordinator.records.require_cluster().store_epoch
     await cluster.stop()
-    monkeypatch.setattr(scheduler, "run", partial(scheduler.run, every=0.2))
+    for pause in ("delay_s", "interval_s"):
+        monkeypatch.setattr(scheduler.Scheduler, pause, 0.2)
     files.write(cluster.state / paths.FORCE_TAKEOVER.name, ADDRESS)
     cluster.start()
     coordinator = await cluster.wait(lambda each: each.store_kind == "etcd")

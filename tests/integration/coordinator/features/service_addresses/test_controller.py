@@ -17,6 +17,7 @@ from kubefort_coordinator.core.clients.kubernetes import watch
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.paths import SERVICE_NAME
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.service_addresses import controller as service_addresses
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
@@ -86,7 +87,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 @contextlib.asynccontextmanager
 async def controller(coordinator: Coordinator) -> AsyncIterator[None]:
-    task = asyncio.create_task(service_addresses.run(coordinator))
+    task = asyncio.create_task(service_addresses.Addresses(coordinator, Runner(coordinator, {})).run())
     try:
         yield
     finally:

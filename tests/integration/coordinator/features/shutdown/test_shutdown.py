@@ -205,9 +205,10 @@ async def test_no_controller_acts_during_a_shutdown(world: World, monkeypatch: p
         finally:
             acting.remove(name)
 
-    for name in world.server.controllers:
-        monkeypatch.setitem(world.server.controllers, name, partial(act, name))
-        world.server.start_controller(name)
+    for name, kind in world.server.controllers.items():
+        if not kind.essential:
+            monkeypatch.setattr(kind, "run", staticmethod(partial(act, name)))
+            world.server.start_controller(name)
     await world.until(lambda: acting >= {"power", "scheduler"})
     await within(LONG, action.shut_down(config_for(world, world.operator), DEADLINE_S, "json"))
     assert not acting

@@ -20,6 +20,7 @@ from kubefort.model.reboot import RebootArguments
 from kubefort.model.spec import EtcdMembership
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.system import reachability
+from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
@@ -85,7 +86,7 @@ class Rack:
         self.coordinator.records.put_settings(Settings(f"192.0.2.{NAMES.index(leader) + 1}"))
         self.coordinator.publisher.publish()
         self.runner = Runner(self.coordinator, OPERATION_TYPES)
-        self.controller = controller.Controller(self.coordinator, self.runner)
+        self.controller = controller.MissingHosts(self.coordinator, self.runner)
         for name in NAMES:
             if self.machines[name].life == "alive":
                 self._connect(name)
@@ -143,7 +144,8 @@ class Rack:
         """Let the time pass, and each operation end as soon as it starts."""
         for _ in range(seconds // 2):
             self.now += 2
-            await self.controller.step()
+            await self.controller.check()
+            await asyncio.gather(*self.controller.tasks.values())
             for each in self.runner.states():
                 if each.status == "running" and each.kind != "reboot":
                     await asyncio.wait_for(self.runner._execute(each.id), 60)
@@ -556,11 +558,11 @@ async def test_an_unexpected_answer_stops_no_loop(rack: Rack, monkeypatch: pytes
     rack.fail("w1")
     await rack.wait(2)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(returned_hosts.run(rack.coordinator), 0.05)
+        await asyncio.wait_for(returned_hosts.ReturnedHosts(rack.coordinator, rack.runner).run(), 0.05)
 
 
-async def test_the_loop_wakes_for_a_missing_host(rack: Rack, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(controller, "POLL_INTERVAL_S", 0.001)
+async def test_the_loop_wakes_for_a_missing_host(rack: Rack) -> None:
+    rack.coordinator.memory(Supervisor).time_scale = 0.001
     tasks = [asyncio.create_task(each) for each in (rack.controller.run(), rack.runner.run())]
     await asyncio.sleep(0)
     rack.fail("w1")

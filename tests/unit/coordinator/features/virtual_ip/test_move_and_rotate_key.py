@@ -10,6 +10,7 @@ import pytest
 from kubefort.errors import Refused
 from kubefort.model.operation import ResetArguments, VipMoveArguments, VipRotateKeyArguments
 from kubefort.model.spec import VipKey
+from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.checks import vip as virtualip
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.features.virtual_ip import schedule
@@ -166,7 +167,8 @@ async def test_rotation_is_due_after_a_month_if_all_hosts_are_connected(fleet: F
 
 async def test_scheduler_starts_a_due_rotation(fleet: Fleet) -> None:
     fleet.now += schedule.ROTATE_AFTER_S + 1
-    task = asyncio.create_task(scheduler.run(fleet.coordinator, fleet.runner, 0.0))
+    fleet.coordinator.memory(Supervisor).time_scale = 0.001
+    task = asyncio.create_task(scheduler.Scheduler(fleet.coordinator, fleet.runner).run())
     while fleet.record.vip_send_key != 2 or fleet.runner.states()[-1].status != "succeeded":
         await fleet.coordinator.changed.wait(fleet.coordinator.changed.count, 0.1)
     task.cancel()
