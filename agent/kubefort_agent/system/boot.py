@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import psutil
+from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run, stream_lines
 
 from kubefort_agent.system.fingerprint import fingerprint
@@ -27,10 +28,7 @@ _SAME_FLAVOR = {"deb", "bpo", "sp", "rc", "b"}
 
 def boot_id(root: Path) -> str:
     """Return the kernel's random ID of this boot, or "" if it cannot be read."""
-    try:
-        return (root / "proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return ""
+    return text_or_empty(root / "proc/sys/kernel/random/boot_id").strip()
 
 
 def newer_kernels(running: str, installed: Iterable[str]) -> list[str]:

@@ -17,6 +17,7 @@ from pathlib import Path
 import psutil
 from kubefort.kubeadm.addresses import network_of
 from kubefort.model.status import Facts
+from kubefort.system.files import text_or_empty
 
 from kubefort_agent.system import processes
 from kubefort_agent.system.network import interfaces
@@ -62,17 +63,10 @@ class HostFacts:
     selinux: bool = False
 
 
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""
-
-
 def os_release(root: Path = Path("/")) -> dict[str, str]:
     """Return the fields of /etc/os-release."""
     fields = {}
-    for line in (_read(root / "etc/os-release") or _read(root / "usr/lib/os-release")).splitlines():
+    for line in (text_or_empty(root / "etc/os-release") or text_or_empty(root / "usr/lib/os-release")).splitlines():
         name, equals, value = line.partition("=")
         if equals:
             fields[name.strip()] = value.strip().strip("\"'")
@@ -103,7 +97,7 @@ def _cgroup_driver(version: int, root: Path) -> str:
 
 
 def _oom_restricted(root: Path) -> bool:
-    match = re.search(r"^CapBnd:\s*([0-9a-f]+)", _read(root / "proc/self/status"), re.MULTILINE)
+    match = re.search(r"^CapBnd:\s*([0-9a-f]+)", text_or_empty(root / "proc/self/status"), re.MULTILINE)
     return match is not None and not int(match[1], 16) >> CAP_SYS_RESOURCE & 1
 
 
@@ -170,11 +164,11 @@ def report(root: Path, address: str) -> Facts:
     """Return the facts for the node status. `address` is the host's advertise address."""
     return Facts(
         hostname=socket.gethostname(),
-        machine_id=_read(root / "etc/machine-id").strip(),
+        machine_id=text_or_empty(root / "etc/machine-id").strip(),
         address=address,
         # The list is cut if it is long, as with IPVS, which assigns each Service's address to the host.
         addresses=interfaces.lasting_first(addresses(), address, root),
-        product_uuid=_read(root / "sys/class/dmi/id/product_uuid").strip(),
+        product_uuid=text_or_empty(root / "sys/class/dmi/id/product_uuid").strip(),
         os=os_release(root).get("PRETTY_NAME", ""),
         kernel=platform.release(),
         architecture=platform.machine(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 from pathlib import Path
 
+from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
 
 
@@ -31,9 +32,9 @@ def has_module(name: str, root: Path) -> bool:
     return (
         (root / "sys/module" / name).is_dir()
         or (name == "br_netfilter" and (root / "proc/sys/net/bridge").exists())
-        or name in _read(root / "proc/filesystems").split()
-        or any(line.startswith(f"{name} ") for line in _read(root / "proc/modules").splitlines())
-        or any(Path(line).stem == name for line in _read(builtin).splitlines())
+        or name in text_or_empty(root / "proc/filesystems").split()
+        or any(line.startswith(f"{name} ") for line in text_or_empty(root / "proc/modules").splitlines())
+        or any(Path(line).stem == name for line in text_or_empty(builtin).splitlines())
     )
 
 
@@ -44,10 +45,3 @@ async def load_module(name: str, root: Path) -> str:
     except CommandFailed as error:
         return "" if has_module(name, root) else str(error)
     return ""
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psutil
 from kubefort.errors import KubefortError
+from kubefort.system.files import text_or_empty
 
 POLL_INTERVAL_S = 0.1
 
@@ -71,10 +72,7 @@ def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
 
 def _workloads(root: Path, pid: int | str) -> set[str]:
     """Return the pods that contain a process. There are several if the host itself runs in a pod."""
-    try:
-        return set(_WORKLOAD.findall((root / f"proc/{pid}/cgroup").read_text()))
-    except OSError:
-        return set()
+    return set(_WORKLOAD.findall(text_or_empty(root / f"proc/{pid}/cgroup")))
 
 
 def age(pid: int, root: Path = Path("/")) -> float:

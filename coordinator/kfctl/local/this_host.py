@@ -18,6 +18,7 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.status import Facts
 from kubefort.system import own_addresses, paths
+from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import backoff, within
 
@@ -60,10 +61,7 @@ async def wait_for_lock(command: str, hint: str) -> AsyncIterator[None]:
 
 
 def _read(path: str) -> str:
-    try:
-        return Path(path).read_text(errors="replace").strip()
-    except OSError:
-        return ""
+    return text_or_empty(Path(path)).strip()
 
 
 def machine_id() -> str:

@@ -114,10 +114,7 @@ def _outdated(rules: Rules, root: Path) -> dict[Path, str]:
 
 
 def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except FileNotFoundError:
-        return ""
+    return files.text_or_empty(path, FileNotFoundError)
 
 
 def difference(rules: Rules, root: Path) -> tuple[str, ...]:

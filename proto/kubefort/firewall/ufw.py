@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.firewall.rules import Rules
+from kubefort.system.files import text_or_empty
 from kubefort.system.process import run
 
 SETTINGS = Path("/etc/ufw/ufw.conf")
@@ -47,10 +48,7 @@ class Rule(NamedTuple):
 
 
 def _read(root: Path, path: Path) -> str:
-    try:
-        return (root / path.relative_to("/")).read_text(errors="replace")
-    except FileNotFoundError:
-        return ""
+    return text_or_empty(root / path.relative_to("/"), FileNotFoundError)
 
 
 def enabled(root: Path) -> bool:

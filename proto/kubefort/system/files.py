@@ -27,6 +27,14 @@ def selinux_label(path: Path) -> bytes | None:
         return None
 
 
+def text_or_empty(path: Path, ignore: type[OSError] = OSError) -> str:
+    """Return the text of a file with invalid bytes replaced, or "" if reading it raises `ignore`."""
+    try:
+        return path.read_text(errors="replace")
+    except ignore:
+        return ""
+
+
 def sha256(path: Path) -> str:
     """Return the SHA-256 of a file in hexadecimal, reading it in chunks."""
     digest = hashlib.sha256()

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kubefort.system.files import text_or_empty
+
 # Do not reword: the agent looks for this exact text in the files that it wrote.
 HEADER = "# Written by kubefort-agent."
 
 
 def _lines(path: Path) -> list[str]:
-    try:
-        return path.read_text(errors="replace").splitlines()
-    except FileNotFoundError:
-        return []
+    return text_or_empty(path, FileNotFoundError).splitlines()
 
 
 def has_line(path: Path, line: str) -> bool:

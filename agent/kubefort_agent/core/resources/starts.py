@@ -18,10 +18,7 @@ RESTART_DUE = RECORDS / "containerd.restart"
 
 def started_with(host: Host, unit: str) -> str:
     """Return the digest that was recorded when the agent last started the unit, or "" if there is none."""
-    try:
-        return host.path(RECORDS / unit).read_text(errors="replace")
-    except FileNotFoundError:
-        return ""
+    return files.text_or_empty(host.path(RECORDS / unit), FileNotFoundError)
 
 
 def record_start(host: Host, unit: str, digest: str) -> None:

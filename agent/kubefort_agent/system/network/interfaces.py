@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import psutil
 from kubefort.errors import Unavailable
+from kubefort.system.files import text_or_empty
 
 _RTF_OWN = 0x80000000 | 0x00100000
 """A route to the host itself: to an address of its own (RTF_LOCAL), or to an anycast one (linux/ipv6_route.h)."""
@@ -144,10 +145,7 @@ def assigned(*, with_subnet: bool = False) -> dict[bytes, str]:
 
 
 def _lines(path: Path) -> list[str]:
-    try:
-        return path.read_text().splitlines()
-    except OSError:
-        return []
+    return text_or_empty(path).splitlines()
 
 
 def _ipv4(hexadecimal: str) -> ipaddress.IPv4Address:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kubefort.system.files import text_or_empty
+
 from kubefort_agent import raw_netlink
 
 # NFNL_SUBSYS_NFTABLES, NFT_MSG_GETGEN and NFTA_GEN_ID (linux/netfilter/nf_tables.h)
@@ -29,11 +31,4 @@ def generation() -> int | None:
 
 def has_legacy(root: Path = Path("/")) -> bool:
     """Return whether iptables-legacy or ip6tables-legacy has tables in this network namespace."""
-    return any(_read(root / "proc/net" / name).strip() for name in ("ip_tables_names", "ip6_tables_names"))
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text()
-    except OSError:
-        return ""
+    return any(text_or_empty(root / "proc/net" / name).strip() for name in ("ip_tables_names", "ip6_tables_names"))
