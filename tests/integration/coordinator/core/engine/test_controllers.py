@@ -19,8 +19,9 @@ from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.features.host_failure import dead_hosts
 from kubefort_coordinator.features.registry import FEATURES
 
+from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import serving
-from tests.support.coordinator.upgrade import ENTRIES, cluster
+from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster
 from tests.support.coordinator.world import LONG, World
 
 ALL = (*CONTROLLERS, *(kind for each in FEATURES for kind in each.controllers))
@@ -94,6 +95,10 @@ async def test_a_bug_about_one_silent_host_delays_no_other_and_ends_with_its_ret
         return {"w-2": 0.0}[host.name]
 
     async with serving(directory) as running:
+        async with running.world.control() as stub:
+            await stub.AddBundle(
+                control_pb2.AddBundleRequest(directory=str(bundle(directory / OLD, OLD))), timeout=LONG
+            )
         await cluster(running, ENTRIES)
         coordinator, failing = running.world.coordinator, running.world.coordinator.memory(Supervisor).failing
         controller = dead_hosts.DeadHosts(coordinator, running.world.server.runner)
