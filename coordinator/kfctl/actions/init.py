@@ -9,6 +9,7 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.config import addon_files, host_files, loader, power
 from kubefort.config.loader import ClusterFile
 from kubefort.diagnosis import releases
@@ -364,7 +365,7 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)
     if not is_member:
         for each in asyncio.run(check_host(NodeSpec(0, cluster, node, "enrolled", ignored_checks=options.ignored))):
-            report.note(f"warning: {_describe(each)}")
+            report.note("warning: " + findings.describe(each, host, "\n    "))
     return dataclasses.replace(options, bundles=(bundles.download(cluster, sources, report),))
 
 
@@ -392,13 +393,9 @@ async def check_host(spec: NodeSpec, *more: Awaitable[list[Check]]) -> list[Chec
     found = chain.from_iterable(await asyncio.gather(ask(), *more))
     checks = [each for each in found if not ignored & {each.name.lower(), "all"}]
     if errors := [each for each in checks if each.severity == "error"]:
-        lines = (f"  {_describe(each)}" for each in errors)
+        lines = ("  " + findings.describe(each, spec.node.name, "\n    ") for each in errors)
         raise Refused(
             "\n".join((f"preflight checks failed on {spec.node.name}:", *lines)),
             "fix the errors, or pass --ignore-preflight-errors; nothing was changed",
         )
     return checks
-
-
-def _describe(check: Check) -> str:
-    return f"[{check.name}] {check.message}" + (f"\n    {check.hint}" if check.hint else "")

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from kubefort import findings
 from kubefort.model.health import Problem, Reason
 
 DOWN = (Reason.HOST_UNREACHABLE, Reason.HOST_OFF, Reason.HOST_FENCED, Reason.HOST_HELD_OFF)
@@ -53,8 +54,8 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
     (Reason.ETCD_MEMBER_STOPPED, ""): _any(Reason.ETCD_QUORUM_LOST),
     (Reason.OPERATION_FAILED, "etcd-snapshot"): _any(Reason.ETCD_QUORUM_LOST),
     (Reason.PODS_EVICTED, ""): _any(Reason.NODE_CONDITION),
-    (Reason.HOST_CHECK_FAILED, "DiskSpace"): ((Reason.NODE_CONDITION, "DiskPressure"),),
-    (Reason.HOST_CHECK_FAILED, "FreeMemory"): ((Reason.NODE_CONDITION, "MemoryPressure"),),
+    (Reason.HOST_CHECK_FAILED, findings.DISK_SPACE.id): ((Reason.NODE_CONDITION, "DiskPressure"),),
+    (Reason.HOST_CHECK_FAILED, findings.FREE_MEMORY.id): ((Reason.NODE_CONDITION, "MemoryPressure"),),
 }
 """A symptom → the errors that explain it on their hosts. It has no cycle, so one error always remains."""
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from kubefort import findings
 from kubefort.diagnosis import bgp, power
 from kubefort.diagnosis.causes import DOWN
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
-from kubefort.model import concerns, etcd_copies, fixes, fleet, reasons
+from kubefort.model import concerns, fixes, fleet
 from kubefort.model.bgp import UNIT as BGP_UNIT
 from kubefort.model.cluster import Cluster
 from kubefort.model.concerns import Concern, Evidence
@@ -20,109 +21,10 @@ from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostGroup, HostOverview, Overview
 from kubefort.model.status import BgpSession, CertificateState, Check, Condition, Facts
 from kubefort.model.text import duration
-from kubefort.system.paths import ETCD_DATA
 
 _Words = tuple[str, str, Fixes]
 """The message, the detail and the fixes of a Problem."""
 _ROTATING = (Reason.CERTIFICATE_EXPIRING, Reason.SERVED_CERTIFICATE_EXPIRING, Reason.CA_ROTATION_UNFINISHED)
-_OLD_DATA = fixes.by_hand(
-    "once the cluster is healthy and has the data you expect",
-    "rm",
-    "-r",
-    f"{ETCD_DATA}/NAME",
-    host="{host}",
-    destructive=True,
-)
-_FIXES: dict[str, Fixes] = {
-    # the check's name up to the first "-"
-    "DiskSpace": (fixes.shell("df -h; df -i; du -xh --max-depth=3 /var | sort -h | tail", "find what uses the space"),),
-    "FreeMemory": (fixes.shell("ps -eo rss,comm --sort=-rss | head", "find what uses the memory"),),
-    "EtcdDisk": (fixes.shell("iostat -x 5", "check the disk's load; etcd needs a dedicated disk or an SSD"),),
-    "EtcdSpace": (
-        fixes.kfctl("etcd", "defrag"),
-        fixes.by_hand(
-            "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
-        ),
-    ),
-    etcd_copies.FOUND: (_OLD_DATA,),
-    etcd_copies.LIMIT_REACHED: (_OLD_DATA,),
-    reasons.CONTAINERD_DAMAGED: (
-        fixes.run(
-            *fixes.script(
-                "systemctl stop kubefort-agent kubelet containerd; "
-                "cd /var/lib/containerd && mv io.containerd.* $(mktemp -d damaged.XXXX) && systemctl reboot"
-            ),
-            when="all users of containerd then start without their images and containers",
-            host="{host}",
-            destructive=True,
-        ),
-    ),
-    reasons.DOCKER_DAMAGED: (
-        fixes.by_hand(
-            "for each damaged file; Docker forgets the networks, volume options, build cache or image names in it",
-            *fixes.script("mv FILE FILE.damaged; systemctl restart docker"),
-            host="{host}",
-            destructive=True,
-        ),
-    ),
-    reasons.RUNTIME_NEEDS_REBOOT: (
-        fixes.run("systemctl", "reboot", when="the state is rebuilt when no container runs", host="{host}"),
-    ),
-    reasons.IMAGE_DAMAGED: (
-        fixes.by_hand("make the image's registry reachable from {host}; the agent tries again by itself"),
-        fixes.by_hand(
-            "if the image needs a pull secret or has no registry, "
-            "delete its pods, run `ctr -n k8s.io images rm --sync NAMES` on {host}, and pull or import it again",
-            destructive=True,
-        ),
-    ),
-    reasons.IMAGE_DAMAGED_IN_USE: (
-        fixes.kfctl(
-            "node", "drain", "{host}", when="or remove what the finding names; the agent then repairs the image"
-        ),
-    ),
-    reasons.DOCKER_IMAGE_DAMAGED: (
-        fixes.by_hand(
-            "`docker rm -f CONTAINER` or `docker rmi IMAGE` for what the finding names; the agent does the rest",
-            host="{host}",
-            destructive=True,
-        ),
-    ),
-    "EtcdFounder": (fixes.kfctl("restart", "etcd"),),
-    "UnusedContainerd": (
-        fixes.by_hand("remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`"),
-    ),
-    **{
-        f"NeighborTableIPv{family}": (
-            fixes.run(
-                *fixes.script(
-                    f"sysctl -w net.ipv{family}.neigh.default.gc_thresh2=8192 "
-                    f"net.ipv{family}.neigh.default.gc_thresh3=16384 | tee -a /etc/sysctl.d/90-neighbors.conf"
-                ),
-                host="{host}",
-            ),
-        )
-        for family in (4, 6)
-    },
-    "PodNameServers": (
-        fixes.by_hand("set kubelet.resolvConf to a file with servers that pods can reach, and run `kfctl apply`"),
-    ),
-    "OpenFiles": (
-        fixes.by_hand(
-            "add LimitNOFILE=1048576 under [Service], then restart containerd and recreate the pods",
-            *("systemctl", "edit", "containerd"),
-            host="{host}",
-        ),
-    ),
-    "Port": (fixes.shell("ss -tulnp", "find the process that uses the port"),),
-    "Swap": (fixes.shell("swapon --show"),),
-    "TimeSync": (fixes.shell("timedatectl", "install an NTP client such as chrony"),),
-    "Hostname": (fixes.shell("hostnamectl"),),
-    "NumCPU": (fixes.by_hand("add CPUs to {host}"),),
-    "Mem": (fixes.by_hand("add memory to {host}"),),
-    "CRI": (fixes.shell("systemctl status containerd"),),
-}
-_OTHER = (fixes.by_hand("correct what the check found; the agent repeats the check by itself", host="{host}"),)
 _BY_NAME: dict[Reason, Fixes] = {
     # The fixes that need only a host's name. The overview has no more than that of most hosts in a large group.
     Reason.HOST_PAUSED: (fixes.kfctl("node", "unpause", "{host}"),),
@@ -131,11 +33,6 @@ _BY_NAME: dict[Reason, Fixes] = {
     Reason.HOST_OFF: (fixes.power_on("{host}", "power {host} on"),),
     Reason.AGENT_DISCONNECTED: (fixes.power_on("{host}", "power {host} on, if it is off"),),
 }
-
-
-def fix_for(check: Check, host: str) -> Fixes:
-    """Return what to do about a failed check. A command never comes from the host."""
-    return fixes.filled(_FIXES.get(check.name.partition("-")[0], _OTHER), host=host)
 
 
 def _by_name(reason: Reason, host: str) -> Fixes:
@@ -152,9 +49,7 @@ def unhealthy(
     component = condition.name
     if condition.unknown:
         what, why = f"the health of {component} is unknown", f"the host is busy; {condition.message}"
-        return Problem(
-            Reason.UNKNOWN, what, why, (fixes.shell("uptime; top", host=host),), (host,), "warning", component
-        )
+        return Problem(Reason.UNKNOWN, what, why, findings.TIMED_OUT.fixes_for(host), (host,), "warning", component)
     logs = {
         "static-pod": f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})",
         "docker": f"docker logs --tail 50 kubefort-{component}",
@@ -219,12 +114,24 @@ def _of_group(group: HostGroup, examples: list[Problem]) -> Problem:
         first = examples[0]
         what = "the agent is not connected" if group.reason == Reason.AGENT_DISCONNECTED else first.message
         why = f"on {first.host}: {first.detail}" if first.detail else ""
+        if group.reason in (Reason.HOST_CHECK_FAILED, Reason.PREFLIGHT_FAILED):
+            why = "\n".join(filter(None, (why, *other_messages([(each.host, each.message) for each in examples]))))
     else:
         what, why = f"{group.reason} {group.subject}".strip(), ""
     described = {each.host for each in examples}
     others = (_by_name(group.reason, name) for name in group.hosts[: fixes.MAX_HOSTS] if name not in described)
     todo = fixes.merged([*(each.fixes for each in examples), *others]) or _details(names[0])
-    return Problem(group.reason, f"{where}: {what}", why, todo, group.hosts, group.severity, group.subject)
+    is_unknown = examples and all(each.reason == Reason.UNKNOWN_FINDING for each in examples)
+    reason = Reason.UNKNOWN_FINDING if is_unknown else group.reason
+    return Problem(reason, f"{where}: {what}", why, todo, group.hosts, group.severity, group.subject)
+
+
+def other_messages(reported: Sequence[tuple[str, str]]) -> list[str]:
+    """Return a line for each message that differs from the first. `reported` has pairs of a host and a message."""
+    hosts = {message: host for host, message in reported}
+    lines = [f"on {host}: {message}" for message, host in hosts.items()][1:]
+    more = "other hosts report other details; see `kfctl nodes HOST -o json`"
+    return lines if len(lines) < fleet.MAX_MESSAGES else [*lines[: fleet.MAX_MESSAGES - 1], more]
 
 
 def _details(name: str) -> Fixes:
@@ -239,8 +146,8 @@ def _finding(concern: Concern, evidence: Evidence, host: HostOverview, overview:
     if isinstance(evidence, MissingData):
         return missing_data(name, evidence)
     if isinstance(evidence, Check):
-        words = _check(concern.reason, evidence, name)
-    elif isinstance(evidence, BgpSession):
+        return _check(concern.reason, evidence, name)
+    if isinstance(evidence, BgpSession):
         words = bgp.words(evidence, name)
     elif isinstance(evidence, CertificateState):
         words = _certificate(concern.reason, evidence, name, now)
@@ -264,11 +171,15 @@ def _works(overview: Overview, component: str) -> bool:
     return any((found := each.condition(component)) is not None and found.ok for each in statuses)
 
 
-def _check(reason: Reason, check: Check, name: str) -> _Words:
-    prefix = f"preflight {check.name}: " if reason == Reason.PREFLIGHT_FAILED else ""
-    todo = fix_for(check, name)
-    repeats_fix = any(check.hint in str(each) for each in todo)
-    return prefix + check.message, "" if repeats_fix else f'the host suggests: "{check.hint}"', todo
+def _check(reason: Reason, check: Check, host: str) -> Problem:
+    finding, what = findings.of(check), check.message
+    if reason == Reason.PREFLIGHT_FAILED:
+        what = f"preflight {check.name}: {what}"
+        finding = findings.PREFLIGHT_FAILED if check.hint or finding is findings.UNDECLARED else finding
+    elif finding is findings.UNDECLARED:
+        reason, what = finding.reason, f"unknown finding {check.name}: {what}"
+    why = f'the host suggests: "{check.hint}"' if check.hint else ""
+    return Problem(reason, what, why, finding.fixes_for(host, check.parameter), (host,), check.severity, check.name)
 
 
 def _utc(seconds: float) -> str:
@@ -362,11 +273,7 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
             other = f"compare it with {overview.address or 'the coordinator'}, and correct the clock that is wrong"
             return what, why, (fixes.shell("timedatectl", other, name),)
         case Reason.UNKNOWN:
-            return (
-                "the state of BGP is unknown",
-                "BIRD did not answer in time",
-                (fixes.shell("uptime; top", host=name),),
-            )
+            return "the state of BGP is unknown", "BIRD did not answer in time", findings.TIMED_OUT.fixes_for(name)
         case Reason.BGP_NOT_RESPONDING:
             return "BIRD is not responding, or has no peers", "", (fixes.journal(BGP_UNIT, name),)
         case Reason.BGP_UNREADABLE:

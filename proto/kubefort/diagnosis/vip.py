@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
 
 from kubefort.model import fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostOverview, Overview
-from kubefort.model.status import BgpStatus
+from kubefort.model.status import BgpStatus, Severity
 from kubefort.model.vip import VipStatus
 from kubefort.model.vip_status import status_of
 
@@ -113,7 +112,7 @@ def problems(overview: Overview) -> Iterator[Problem]:
     if cluster is None or cluster.vip is None or not seen:
         return
     changing = any(each.kind != "etcd-snapshot" for each in overview.running)
-    severity: Literal["error", "warning"] = "warning" if changing else "error"
+    severity: Severity = "warning" if changing else "error"
     address, held = cluster.vip.address, [member.name for member in seen if member.holds and member.known]
     for member in () if changing else seen:
         if member.known and not member.answers:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from kubefort.model import bgp, reasons
 from kubefort.model.disks import MissingData
 from kubefort.model.health import Reason
 from kubefort.model.overview import Absence, HostGroup, HostOverview
-from kubefort.model.status import BgpSession, CertificateState, Check, Condition, NodeStatus
+from kubefort.model.status import BgpSession, CertificateState, Check, Condition, NodeStatus, Severity
 
 EXPIRES_SOON_S = 30 * 86400.0
 """The alert KubefortCertificateExpiring has the same limit."""
@@ -26,7 +26,7 @@ class Concern(NamedTuple):
 
     reason: Reason
     subject: str = ""
-    severity: Literal["error", "warning"] = "error"
+    severity: Severity = "error"
 
 
 Evidence = BgpSession | Check | Condition | CertificateState | MissingData | None

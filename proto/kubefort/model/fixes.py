@@ -100,6 +100,12 @@ def logs(component: str, host: str = "") -> Fix:
     return inspect("kfctl", "logs", component, *on, "--tail", "50")
 
 
+def system_pods(app: str = "", shows: str = "") -> Fix:
+    """Return the command that lists the pods in kube-system, or those whose label k8s-app is `app`."""
+    selector = ("-l", f"k8s-app={app}") if app else ()
+    return inspect("kubectl", "-n", "kube-system", "get", "pods", *selector, "-o", "wide", shows=shows)
+
+
 def journal(unit: str, host: str) -> Fix:
     return inspect("journalctl", "-u", unit, "-n", "50", host=host)
 

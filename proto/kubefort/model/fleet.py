@@ -22,6 +22,8 @@ ABSENCES: tuple[HostState, ...] = get_args(Absence)
 DISCONNECTED: tuple[HostState, ...] = ("Unreachable", *ABSENCES)
 EXAMPLES = 3
 """An overview describes this many hosts of each group, so that findings can give details."""
+MAX_MESSAGES = 20
+"""The most different messages that one finding about many hosts lists."""
 EXAMPLE_BYTES = 2 << 20
 _RANKS = {state: rank for rank, state in enumerate(STATES)}
 _REPLACED = ("Ready", "Unknown")
@@ -81,6 +83,7 @@ class Row(NamedTuple):
     expiry: tuple[float, str] | None
     machine_id: str
     concerns: tuple[concerns.Concern, ...]
+    warnings: tuple[Check, ...]
     checks: tuple[Check, ...] | None
 
 
@@ -116,6 +119,7 @@ def row_of(host: HostOverview, now: float, version: str = "") -> Row:
         min(expiries, default=None),
         status.facts.machine_id if status else "",
         tuple([concern for concern, _ in concerns.of_host(host, now, version)]),
+        (*status.warnings, *(status.preflight or ())) if status else (),
         status.checks if status and host.connected else None,
     )
 
@@ -226,9 +230,20 @@ def with_hosts(
     listed, examples = {host.name for host in hosts}, {name for each in groups for name in each.hosts[:EXAMPLES]}
     planes = [row for row in rows if row.traits.role == CONTROL_PLANE and row.name not in listed]
     workers = [row for row in rows if row.name in examples and row.traits.role != CONTROL_PLANE]
+    differing = _with_different_messages(rows) - examples
+    workers += [row for row in rows if row.name in differing and row.traits.role != CONTROL_PLANE]
     others = (*described(planes, math.inf), *described([r for r in workers if r.name not in listed], EXAMPLE_BYTES))
     overview = msgspec.structs.replace(overview, hosts=hosts, summary=summary, groups=groups, other_hosts=others)
     return overview, [row.name for row in page[len(hosts) :]]
+
+
+def _with_different_messages(rows: Iterable[Row]) -> set[str]:
+    """Return a host for each message of each check. One beyond MAX_MESSAGES shows that there are more."""
+    hosts: dict[str, dict[str, str]] = {}
+    for row in rows:
+        for check in row.warnings:
+            hosts.setdefault(check.name, {}).setdefault(check.message, row.name)
+    return {name for by_message in hosts.values() for name in [*by_message.values()][: MAX_MESSAGES + 1]}
 
 
 def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:

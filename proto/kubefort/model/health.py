@@ -6,7 +6,7 @@ import enum
 from typing import Literal
 
 from kubefort.model.fixes import Fixes
-from kubefort.model.status import AgentReport, Check, Condition
+from kubefort.model.status import AgentReport, Check, Condition, Severity
 
 ADDONS_CHECK = "Addons"
 """The name in --ignore-preflight-errors that stops `init` and `join` from waiting for add-ons, DNS and Services."""
@@ -36,7 +36,7 @@ Life = Literal["alive", "gone", "unknown"]
 class Reason(enum.StrEnum):
     """The kind of a Problem, for code, scripts and alert rules. docs/concepts/health.md describes each one."""
 
-    # From the health check of an agent.
+    # From the health check of an agent; see kubefort.findings.
     DNS_TIMEOUT = "DNSTimeout"
     DNS_FAILED = "DNSLookupFailed"
     LOCAL_DNS_FAILED = "NodeLocalDNSFailed"
@@ -124,6 +124,7 @@ class Reason(enum.StrEnum):
     NO_STATUS = "NoStatus"
     PREFLIGHT_FAILED = "PreflightFailed"
     HOST_CHECK_FAILED = "HostCheckFailed"
+    UNKNOWN_FINDING = "UnknownFinding"
     DATA_MISSING = "DataMissing"
     ADDRESS_LOST = "AddressLost"
     CLOCK_SKEW = "ClockSkew"
@@ -223,7 +224,7 @@ class Problem(AgentReport, frozen=True):
     detail: str = ""
     fixes: Fixes = ()
     hosts: tuple[str, ...] = ()
-    severity: Literal["error", "warning"] = "error"
+    severity: Severity = "error"
     subject: str = ""
 
     @property

@@ -12,7 +12,7 @@ from kubefort.model.power import PowerReading
 from kubefort.model.power_record import PowerRecord
 from kubefort.model.power_refusal import Refusal
 from kubefort.model.spec import Stage
-from kubefort.model.status import CertificateState, NodeStatus
+from kubefort.model.status import CertificateState, NodeStatus, Severity
 
 IdentityState = Literal["valid", "expired", "revoked"]
 Absence = Literal["HeldOff", "Fenced", "Off", "Rebooting"]
@@ -108,7 +108,7 @@ class HostGroup(Document, frozen=True):
 
     reason: Reason
     subject: str
-    severity: Literal["error", "warning"]
+    severity: Severity
     hosts: tuple[str, ...]
 
 

@@ -61,11 +61,3 @@ IMAGE_REPAIRED = "ImageRepaired"
 """The reason of the event for a damaged image that the agent unpacked, fetched or loaded again."""
 IMAGES_LOST = "ImagesLost"
 """The reason of the event for images that were imported by hand, and lost with containerd's database."""
-
-# The names of a host's checks for damage that the agent must leave alone.
-CONTAINERD_DAMAGED = "ContainerdDamaged"
-DOCKER_DAMAGED = "DockerDamaged"
-RUNTIME_NEEDS_REBOOT = "RuntimeNeedsReboot"
-IMAGE_DAMAGED = "ImageDamaged"
-IMAGE_DAMAGED_IN_USE = "ImageDamagedInUse"
-DOCKER_IMAGE_DAMAGED = "DockerImageDamaged"

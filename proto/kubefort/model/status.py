@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import enum
 import ipaddress
+from collections.abc import Iterable
 from typing import Annotated, Literal
+
+from msgspec.structs import replace
 
 from kubefort.model.bounds import Address, Addresses, Limit, Short, Word, is_address, is_network
 from kubefort.model.cluster_shutdown import Step
@@ -19,6 +22,7 @@ CONTAINERD_SOCKET = "/run/containerd/containerd.sock"
 MAX_LINES = 400
 """The most lines of a diff, in a status or an event."""
 
+Severity = Literal["error", "warning"]
 Message = Annotated[str, Limit(text=2000)]
 FileContent = Annotated[str, Limit(text=32 << 10, clean=None)]
 
@@ -51,15 +55,22 @@ class Facts(AgentReport, frozen=True):
 
 
 class Check(AgentReport, frozen=True):
-    """A failed check: its name (kubeadm's, if it has one), what was found and expected, and how to fix it.
+    """A failed check: its name (kubeadm's, if it has one), and what was found and expected.
 
-    `hint` can have several lines. It is the host's text, so show it as a quotation, never as the command to run.
+    If kubefort.findings declares the name, the fixes are there, and `parameter` is a value in them, such as a path.
+    Otherwise `hint` has lines of advice. It is the host's text, so show it as a quotation, never as the command to run.
     """
 
     name: Short
-    severity: Literal["error", "warning"]
+    severity: Severity
     message: Message
     hint: Annotated[str, Limit(text=4000, clean=printable_lines)] = ""
+    parameter: Short = ""
+
+    def unless_ignored(self, ignored: Iterable[str]) -> Check:
+        """Return the check, as a warning if the names from --ignore-preflight-errors cover it."""
+        is_ignored = any(each.lower() in (self.name.lower(), "all") for each in ignored)
+        return replace(self, severity="warning") if is_ignored else self
 
 
 class Condition(AgentReport, frozen=True):

@@ -78,10 +78,11 @@ def test_missing_disk_is_named_and_nothing_suggests_a_restore() -> None:
     assert host_state(waiting, seen.time) == "NotReady"
 
 
-def test_failed_preflight_check_includes_its_fix() -> None:
+def test_failed_preflight_check_quotes_its_hint() -> None:
     check = Check("Swap", "error", "swap is on", "swapoff -a")
     (found,) = findings(overview(host("w1", role="worker", preflight=(check,)), vip=False))
-    assert (found.host, found.message, found.command) == ("w1", "preflight Swap: swap is on", "on w1: swapon --show")
+    assert (found.host, found.reason, found.subject) == ("w1", Reason.PREFLIGHT_FAILED, "Swap")
+    assert [each.arguments for each in found.fixes] == [()]
     assert '"swapoff -a"' in found.detail
 
 
@@ -255,8 +256,8 @@ def test_clock_skew_is_reported(time: float, skew: str) -> None:
     assert [f.message for f in found] == ([f"the clock is {skew} the coordinator's"] if skew else [])
 
 
-def test_agent_warning_is_reported_with_its_hint() -> None:
-    warning = Check("EtcdDisk", "warning", "the disk of etcd is slow", "iostat -x 5")
+def test_agent_warning_is_reported_with_its_fix() -> None:
+    warning = Check("EtcdDisk", "warning", "the disk of etcd is slow")
     (found,) = findings(overview(host("cp1", warnings=(warning,)), vip=False))
     assert (found.severity, found.message) == ("warning", "the disk of etcd is slow")
     assert found.command.startswith("on cp1: iostat -x 5")

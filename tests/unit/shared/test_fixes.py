@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import click
 import pytest
-from kubefort.diagnosis import hosts
+from kubefort.findings import CATALOGUE
 from kubefort.model import fixes
 from kubefort.model.crash_signatures import SIGNATURES
 from kubefort.model.fixes import Fixes
@@ -15,7 +15,7 @@ from kubefort.model.fleet import NO_HOSTS, queried
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Absence, HostOverview, HostPower, SnapshotOverview
 from kubefort.model.power_record import Fence, PowerRecord
-from kubefort.model.status import Check, Condition
+from kubefort.model.status import Condition
 from msgspec.structs import replace
 
 from tests.support.kfctl.fake_coordinator import operation
@@ -89,7 +89,7 @@ def test_a_broken_rule_is_found(wrong: Fixes) -> None:
 
 def test_the_fixes_of_crashes_and_checks_follow_the_rules() -> None:
     of_crashes = (fixes.filled(each.fixes, host="w1") for each in SIGNATURES)
-    of_checks = (hosts.fix_for(Check(name, "error", ""), "w1") for name in (*hosts._FIXES, "Other"))
+    of_checks = (each.fixes_for("w1", parameter) for each in CATALOGUE.values() for parameter in ("/var", "a;b"))
     assert [fault for each in (*of_crashes, *of_checks) for fault in faults_of(each)] == []
 
 

@@ -10,12 +10,12 @@ import time
 from dataclasses import dataclass
 
 from kubefort.errors import KubefortError
-from kubefort.model.etcd_copies import LIMIT
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.process import run
 
 from kubefort_agent.core.resources import old_etcd_data
 from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.old_etcd_data import LIMIT
 from kubefort_agent.system import Host, processes
 from kubefort_agent.system.etcd_wal import FIRST, is_uncommitted
 from kubefort_agent.system.fingerprint import fingerprint

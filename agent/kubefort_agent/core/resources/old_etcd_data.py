@@ -10,6 +10,8 @@ from pathlib import Path
 from kubefort.errors import KubefortError
 from kubefort.system import files
 
+LIMIT = 3
+"""With this many old copies on a host, the coordinator no longer rebuilds the host's member automatically."""
 MARKER = "kubefort-membership"
 SCRATCH = ".kubefort-restore"
 """Output of a restore in progress. It can be recreated from its source."""

@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
+from kubefort import findings
 from kubefort.kubeadm.adopted import flags_in, other_server
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, SERVED_AT, certificates
 from kubefort.kubeadm.kubelet import keeps_swap
@@ -58,8 +59,7 @@ def _before_adoption(checker: Checker) -> Checker:
 
 async def duplicate_manifests(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that no second file defines one of Kubefort's static pods."""
-    hint = f"move the file out of {MANIFESTS}; the pod may then restart"
-    return [Check("DuplicateManifest", "error", each, hint) for each in manifests.duplicates(host.root, spec)]
+    return [findings.DUPLICATE_MANIFEST.check(each, severity="error") for each in manifests.duplicates(host.root, spec)]
 
 
 @_before_adoption

@@ -12,6 +12,7 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import blames_the_host, errors
@@ -113,7 +114,7 @@ def blocker(host: Host, store: Store, damage: Damage, error: str) -> Check | Non
     if DOCKER_NAMESPACE in active and not docker_damage.other_users(host):
         active.remove(DOCKER_NAMESPACE)
     elsewhere = sorted(other_users(host, store) | active)
-    name = reasons.CONTAINERD_DAMAGED
+    finding = findings.CONTAINERD_DAMAGED
     if elsewhere:
         why = f"others use this containerd (namespace {', '.join(elsewhere)})"
     elif not store.is_plain or _spans_file_systems(host, store):
@@ -121,11 +122,11 @@ def blocker(host: Host, store: Store, damage: Damage, error: str) -> Check | Non
     elif state(store).was_tried(host):
         why = "containerd has not worked since the last rebuild"
     elif running:
-        name, why = reasons.RUNTIME_NEEDS_REBOOT, f"{len(running)} containers still run"
+        finding, why = findings.RUNTIME_NEEDS_REBOOT, f"{len(running)} containers still run"
     else:
         return None
     message = f"{damage}, and is not rebuilt because {why}: {quoted('error of containerd', error[:400])}"
-    return Check(name, "error", message, f"containerd's root directory is {store.home}")
+    return finding.check(message, parameter=str(store.home))
 
 
 def parts(store: Store, damage: Damage) -> list[Path]:

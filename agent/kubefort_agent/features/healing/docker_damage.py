@@ -19,6 +19,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import blames_the_host, errors
 from kubefort.model.status import Check
@@ -100,15 +101,15 @@ async def inspect(host: Host) -> Damage | None:
     lines = errors(last.lines)[-1:]
     if not last.failed or not lines or blames_the_host(lines) or await docker.is_up():
         return None
-    evidence, name, why = f"{', '.join(map(str, paths))} is damaged", reasons.DOCKER_DAMAGED, ""
+    evidence, finding, why = f"{', '.join(map(str, paths))} is damaged", findings.DOCKER_DAMAGED, ""
     if others := other_users(host):
         why = f"Docker has {others} of other users"
     elif state(host).was_tried(host):
         why = "Docker has not worked since the last rebuild"
     elif _is_running(host):
-        name, why = reasons.RUNTIME_NEEDS_REBOOT, "containers still run"
+        finding, why = findings.RUNTIME_NEEDS_REBOOT, "containers still run"
     message = f"{evidence}, and is not rebuilt because {why}: {quoted('error of Docker', lines[0][:400])}"
-    return Damage(paths, evidence, Check(name, "error", message, " ".join(map(str, paths))) if why else None)
+    return Damage(paths, evidence, finding.check(message) if why else None)
 
 
 def _invalid_files(host: Host) -> Iterator[Path]:
@@ -158,7 +159,7 @@ async def inspect_images(host: Host, comparer: Comparer, refs: list[str]) -> Dam
                 affected = tuple(each for each in loaded if layer in each.layers)
                 evidence = f"Docker's image {image.name} is damaged ({problem[:200]})"
                 why = await asyncio.to_thread(_why_kept, host, layer, affected)
-                finding = Check(reasons.DOCKER_IMAGE_DAMAGED, "error", f"{evidence}, and {why}", image.name)
+                finding = findings.DOCKER_IMAGE_DAMAGED.check(f"{evidence}, and {why}")
                 return DamagedImages(layer, affected, evidence, finding if why else None)
     return None
 

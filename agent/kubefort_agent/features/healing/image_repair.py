@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.errors import KubefortError, Refused
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
@@ -98,12 +99,12 @@ class ImageRepair:
                     raise Refused("it is still damaged after it was unpacked again")
                 self._unpacked_again.remove(layer)
         except InUse as error:
-            return Check(reasons.IMAGE_DAMAGED_IN_USE, "error", f"{evidence}, and {error.message}")
+            return findings.IMAGE_DAMAGED_IN_USE.check(f"{evidence}, and {error.message}")
         except KubefortError as error:
-            hint = f"its names are {' '.join(each for each, digest in store.images.items() if digest == image)}"
+            names = " ".join(each for each, digest in store.images.items() if digest == image)
             why = quoted("last error", abridged(error.message, 400))
-            return Check(
-                reasons.IMAGE_DAMAGED, "error", f"{evidence}, and cannot be fetched or unpacked again: {why}", hint
+            return findings.IMAGE_DAMAGED.check(
+                f"{evidence}, and cannot be fetched or unpacked again: {why}; its names are {names}"
             )
         self.count += 1
         self._host.event(reasons.IMAGE_REPAIRED, f"{evidence}; {'unpacked' if layer else 'fetched'} it again", ())

@@ -13,8 +13,8 @@ import traceback
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 
+from kubefort import findings
 from kubefort.errors import KubefortError, describe
-from kubefort.model import reasons
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system import log
@@ -125,7 +125,7 @@ class DamageWatch:
         if not (lost := sorted(before & self._unknown)):
             return ()
         message = f"{len(lost)} containers run that containerd does not know, such as {lost[0][:13]}"
-        return (Check(reasons.RUNTIME_NEEDS_REBOOT, "error", message),)
+        return (findings.RUNTIME_NEEDS_REBOOT.check(message),)
 
     async def _check_images(self, store: Store, spec: NodeSpec) -> None:
         now, present = self._clock(), set(store.images.values())

@@ -12,11 +12,11 @@ import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.errors import InvalidInput, describe
 from kubefort.kubeadm.addresses import host_port, service_address
 from kubefort.kubeadm.kubelet import dns_servers
 from kubefort.model.cluster import Cluster
-from kubefort.model.health import Reason
 from kubefort.model.status import Check
 from kubefort.system import tls
 from kubefort.system.retry import within
@@ -36,7 +36,7 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
         dns.connect(server).close()
     except OSError as error:
         # Pods do not need this route: their packets are translated before they are routed.
-        return (Check(Reason.NO_SERVICE_ROUTE, "warning", f"{server}: {describe_error(error)}"),)
+        return (findings.NO_SERVICE_ROUTE.check(f"{server}: {describe_error(error)}"),)
     if cluster.dns == "none":
         return tuple(filter(None, [await _check_api(api, ca_file, grace)]))
     api_check, dns_check, *local_checks = await asyncio.gather(
@@ -45,10 +45,10 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
     )
     if not local:
         found = [dns_check, api_check]
-    elif (failed := local_checks[0]) and failed.name == Reason.UNKNOWN:
+    elif (failed := local_checks[0]) and failed.name == findings.TIMED_OUT.id:
         found = [failed, api_check]
     elif failed:
-        found = [dns_check, Check(Reason.LOCAL_DNS_FAILED, "error", failed.message), api_check]
+        found = [dns_check, findings.LOCAL_DNS_FAILED.check(failed.message), api_check]
     else:
         # Pods can resolve names. The Service behind the cache may have any address.
         found = [api_check]
@@ -58,8 +58,8 @@ async def check_services(cluster: Cluster, ca_file: Path, grace: GracePeriods) -
 async def _check_dns(server: str, domain: str, expected: str, grace: GracePeriods) -> Check | None:
     name = f"kubernetes.default.svc.{domain}"
     error = await failure(lambda: look_up(server, name, expected))
-    reason = Reason.DNS_TIMEOUT if isinstance(error, TimeoutError) else Reason.DNS_FAILED
-    return _result(reason, f"query for {name} to {host_port(server, dns.PORT)}", error, grace)
+    finding = findings.DNS_TIMEOUT if isinstance(error, TimeoutError) else findings.DNS_FAILED
+    return _result(finding, f"query for {name} to {host_port(server, dns.PORT)}", error, grace)
 
 
 async def look_up(server: str, name: str, expected: str, create: dns.Open = socket.socket) -> None:
@@ -78,15 +78,15 @@ async def _check_api(address: str, ca_file: Path, grace: GracePeriods) -> Check 
         writer.transport.abort()
 
     error = await failure(attempt)
-    return _result(Reason.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
+    return _result(findings.SERVICE_UNREACHABLE, f"https://{host_port(address, HTTPS_PORT)}", error, grace)
 
 
-def _result(reason: str, subject: str, error: Exception | None, grace: GracePeriods) -> Check | None:
+def _result(finding: findings.Finding, subject: str, error: Exception | None, grace: GracePeriods) -> Check | None:
     unknown = grace.is_unknown(subject, ok=error is None, timed_out=isinstance(error, TimeoutError))
     if error is None:
         return None
     message = f"{subject}: {describe_error(error)}"
-    return Check(Reason.UNKNOWN, "warning", message) if unknown else Check(reason, "error", message)
+    return findings.TIMED_OUT.check(message) if unknown else finding.check(message)
 
 
 async def failure(attempt: Callable[[], Awaitable[None]], seconds: float = 0.0) -> Exception | None:

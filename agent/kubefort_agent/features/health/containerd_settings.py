@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.errors import KubefortError
-from kubefort.model.health import Reason
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system.process import CommandFailed
@@ -42,12 +42,12 @@ async def check_containerd(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
             paths = [each.path for each, _ in planned.changed] or [each.path for each in planned.wanted.effective]
             errors.append(f"with {', '.join(paths)}, {' and '.join(lacking)}")
     except CommandFailed as error:
-        return (Check(Reason.CONTAINERD_NOT_CHECKED, "warning", error.message),)
+        return (findings.CONTAINERD_NOT_CHECKED.check(error.message),)
     except (KubefortError, OSError) as error:
         errors.append(error.message if isinstance(error, KubefortError) else str(error))
     return (
-        *((Check(Reason.CONTAINERD_CONFIG, "error", "; ".join(errors)),) if errors else ()),
-        *((Check(Reason.CONTAINERD_DROP_IN, "warning", "; ".join(warnings)),) if warnings else ()),
+        *((findings.CONTAINERD_CONFIG.check("; ".join(errors)),) if errors else ()),
+        *((findings.CONTAINERD_DROP_IN.check("; ".join(warnings)),) if warnings else ()),
     )
 
 

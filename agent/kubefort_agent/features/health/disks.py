@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.disks import etcd_can_found
-from kubefort.model import etcd_copies
 from kubefort.model.status import Check
 from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
@@ -31,8 +31,8 @@ MIN_FREE = 0.05
 KEPT_FREE = 0.2
 """The fraction of a disk that optional copies leave free: the kubelet's highest default threshold, and a margin."""
 
-_FOUNDER = Check(
-    "EtcdFounder", "warning", "etcd still has kubeadm's flags, and founds a new cluster if its data is deleted"
+_FOUNDER = findings.ETCD_FOUNDER.check(
+    "etcd still has kubeadm's flags, and founds a new cluster if its data is deleted"
 )
 
 
@@ -67,14 +67,13 @@ def warnings(directories: Iterable[tuple[Path, str, Disk]], thresholds: eviction
         inodes = eviction.limit(thresholds, [f"{each[1]}.inodesFree" for each in together], disk.inodes)
         if disk.free < (space or MIN_FREE * disk.size) + MARGIN * disk.size:
             free, limit = f"{disk.free >> 20} of {disk.size >> 20} MiB", f"{int(space) >> 20} MiB" if space else ""
-            hint = f"du -xh --max-depth=3 {_mount(names[0])} | sort -h | tail    # list the largest directories"
         elif disk.free_inodes < (inodes or MIN_FREE * disk.inodes) + INODE_MARGIN * disk.inodes:
             free, limit = f"{disk.free_inodes} of {disk.inodes} inodes", f"{inodes:.0f}" if inodes else ""
-            hint = f"du -x --inodes --max-depth=3 {_mount(names[0])} | sort -n | tail    # list directories by inodes"
         else:
             continue
         message = f"only {free} are free for {' and '.join(names)}"
-        yield Check("DiskSpace", "warning", message + (limit and f"; the kubelet evicts pods below {limit}"), hint)
+        message += limit and f"; the kubelet evicts pods below {limit}"
+        yield findings.DISK_SPACE.check(message, parameter=names[0])
 
 
 def low_memory(meminfo: str, thresholds: eviction.Thresholds) -> tuple[Check, ...]:
@@ -88,7 +87,7 @@ def low_memory(meminfo: str, thresholds: eviction.Thresholds) -> tuple[Check, ..
     if not total or not limit or total - used >= limit + MEMORY_MARGIN:
         return ()
     message = f"only {(total - used) >> 20} of {total >> 20} MiB of memory are available"
-    return (Check("FreeMemory", "warning", f"{message}; the kubelet evicts pods below {limit >> 20} MiB"),)
+    return (findings.FREE_MEMORY.check(f"{message}; the kubelet evicts pods below {limit >> 20} MiB"),)
 
 
 def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
@@ -97,15 +96,10 @@ def old_data(sizes: Mapping[str, int]) -> tuple[Check, ...]:
         return ()
     listed = ", ".join(f"{name} ({size >> 20} MiB)" for name, size in sizes.items())
     message = f"{ETCD_DATA} holds old etcd data: {listed}"
-    hint = f"rm -r {ETCD_DATA}/NAME    # on that host, once the cluster is healthy and has the data you expect"
-    if len(sizes) < etcd_copies.LIMIT:
-        return (Check(etcd_copies.FOUND, "warning", message, hint),)
-    message += f"; with {etcd_copies.LIMIT} or more copies, this etcd member is not rebuilt automatically"
-    return (Check(etcd_copies.LIMIT_REACHED, "warning", message, hint),)
-
-
-def _mount(directory: str) -> str:
-    return f'"$(findmnt -no TARGET --target {directory})"'
+    if len(sizes) < old_etcd_data.LIMIT:
+        return (findings.ETCD_OLD_DATA.check(message),)
+    message += f"; with {old_etcd_data.LIMIT} or more copies, this etcd member is not rebuilt automatically"
+    return (findings.ETCD_OLD_DATA_LIMIT.check(message),)
 
 
 class DiskWatch:

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kubefort import findings
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 
@@ -56,15 +57,10 @@ def warnings(before: Metrics, now: Metrics) -> tuple[Check, ...]:
     writes, slow = now.writes - since.writes, (now.writes - now.fast) - (since.writes - since.fast)
     if writes >= MIN_WRITES and slow > SLOW_PART * writes:
         message = f"etcd's disk is slow: {slow:.0f} of the last {writes:.0f} writes took more than half a second"
-        hint = "iostat -x 5    # check the disk's load; etcd needs a dedicated disk or an SSD"
-        result.append(Check("EtcdDisk", "warning", message, hint))
+        result.append(findings.ETCD_DISK.check(message))
     if now.quota and now.size > FULL_PART * now.quota:
         message = f"etcd's database uses {now.size / 2**20:.0f} of its {now.quota / 2**20:.0f} MiB quota"
-        hint = (
-            "kfctl etcd defrag\n"
-            "if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"
-        )
-        result.append(Check("EtcdSpace", "warning", message, hint))
+        result.append(findings.ETCD_SPACE.check(message))
     return tuple(result)
 
 

@@ -12,6 +12,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 import msgspec
+from kubefort import findings
 from kubefort.errors import describe
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.names import PROXY
@@ -94,7 +95,7 @@ async def check_cheaply(
 
 def _duplicates(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
     found = "; ".join(manifests.duplicates(root, spec))
-    return (Check(Reason.DUPLICATE_MANIFEST, "warning", found),) if found else ()
+    return (findings.DUPLICATE_MANIFEST.check(found),) if found else ()
 
 
 async def check_components(
@@ -168,8 +169,8 @@ async def _proxy_pod(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[C
         return ()
     (found,) = await _probe((Probe(PROXY, proxy_healthz_url(spec.cluster)),), root, grace)
     if found.unknown:
-        return (Check(Reason.UNKNOWN, "warning", f"{PROXY}: {found.message}"),)
-    return () if found.ok else (Check(Reason.PROXY_UNHEALTHY, "error", found.message),)
+        return (findings.TIMED_OUT.check(f"{PROXY}: {found.message}"),)
+    return () if found.ok else (findings.PROXY_UNHEALTHY.check(found.message),)
 
 
 async def is_proxy_stale(spec: NodeSpec) -> bool:

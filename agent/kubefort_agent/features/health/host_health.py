@@ -7,8 +7,9 @@ import random
 import time
 from collections.abc import Callable, Sequence
 
+from kubefort import findings
 from kubefort.errors import KubefortError, describe
-from kubefort.model.health import CHECK_INTERVAL_S, HostHealth, Reason
+from kubefort.model.health import CHECK_INTERVAL_S, HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 from msgspec.structs import replace
@@ -77,7 +78,7 @@ class HealthWatch:
                     self._host, spec
                 )
             except (KubefortError, OSError) as error:  # the agent must keep managing the host
-                runtimes, checks = (), (Check(Reason.CHECK_FAILED, "warning", describe(error)),)
+                runtimes, checks = (), (findings.CHECK_FAILED.check(describe(error)),)
             self._record(spec, began, runtimes, checks)
             self._report.doubt(is_doubtful=is_doubtful)
             slower = min(2 * pause, CHECK_INTERVAL_S) if before or was_doubtful else RETRY_S
@@ -91,8 +92,8 @@ class HealthWatch:
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
             return
         bad = [each for each in conditions if not each.ok and each.name in host_checks.RUNTIMES]
-        runtimes = [Check(Reason.UNKNOWN, "warning", f"{each.name}: {each.message}") for each in bad if each.unknown]
+        runtimes = [findings.TIMED_OUT.check(f"{each.name}: {each.message}") for each in bad if each.unknown]
         if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
-            runtimes.append(Check(Reason.RUNTIME_UNHEALTHY, "error", "; ".join(failed)))
+            runtimes.append(findings.RUNTIME_UNHEALTHY.check("; ".join(failed)))
         self._began, self._found = began, (*runtimes, *checks)
         self._report.health(self._found)

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 
+from kubefort import findings
 from kubefort.model.status import Check
 
 from kubefort_agent.core.reconcile.report import Report
@@ -27,7 +28,7 @@ def warnings(host: Host) -> Iterator[Check]:
             continue
         if count >= FULL_RATIO * limit:
             message = f"the neighbor table can overflow and drop packets: {name} is {limit} for {count} hosts"
-            yield Check(f"NeighborTableIPv{family}", "warning", message)
+            yield findings.NEIGHBOR_TABLE.check(message, parameter=str(family))
 
 
 async def watch_neighbor_limit(report: Report, host: Host) -> None:

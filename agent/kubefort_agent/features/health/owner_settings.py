@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.errors import describe
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
@@ -17,7 +18,6 @@ from kubefort_agent.features.preflight.in_force import REPEATED
 from kubefort_agent.system import Host
 
 INTERVAL_S = 30.0
-HINT = "run `journalctl -u kubefort-agent` on the host, and correct the cause; the agent repeats the check"
 
 _log = log.get("settingswatch")
 
@@ -49,7 +49,7 @@ class SettingsWatch:
                         _log.warning("cannot check", check=name, error=describe(error))
                         continue
                     message = f"cannot run the check {name}: {quoted('its error', describe(error))}"
-                    found = [Check(name, "warning", message, HINT)]
+                    found = [findings.WATCHER_FAILED.check(message)]
                 if not self._report.converged or self._spec() is not spec:
                     continue
             self._report.warn(name, tuple(found))

@@ -7,9 +7,10 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.model.runtimes import version_of
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, RuntimeStatus
+from kubefort.model.status import RuntimeStatus
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
@@ -44,10 +45,7 @@ class RuntimeWatch:
             bundled = version_of("containerd", spec.running.artifacts)
         self._report.runtime(RuntimeStatus(own, bundled, installations.has_unit_file("docker.service", self._root)))
         unused = bundled and binary and spec and spec.cluster.container_runtime.source == "auto"
-        warning = Check(
-            "UnusedContainerd",
-            "warning",
-            f"{binary} ({own}) is installed but not used; Kubernetes and Docker use the bundle's containerd {bundled}",
-            "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
+        warning = findings.UNUSED_CONTAINERD.check(
+            f"{binary} ({own}) is installed but not used; Kubernetes and Docker use the bundle's containerd {bundled}"
         )
         self._report.warn("container runtime", (warning,) if unused else ())

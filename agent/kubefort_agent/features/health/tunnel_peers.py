@@ -13,10 +13,10 @@ import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from kubefort import findings
 from kubefort.errors import KubefortError, describe
 from kubefort.kubeadm import kubelet
 from kubefort.model import tunnel
-from kubefort.model.health import Reason
 from kubefort.model.routes import pack_route
 from kubefort.model.status import Check
 
@@ -46,7 +46,7 @@ async def check_tunnel(host: Host, own: str) -> tuple[Check, ...]:
     try:
         return await asyncio.to_thread(_check, host, own, index, await device.mtu())
     except (KubefortError, OSError) as error:
-        return (Check(Reason.TUNNEL_NOT_CHECKED, "warning", describe(error)),)
+        return (findings.TUNNEL_NOT_CHECKED.check(describe(error)),)
 
 
 def _check(host: Host, own: str, index: int, mtu: int) -> tuple[Check, ...]:
@@ -116,17 +116,17 @@ def _judge(prober: Prober, targets: Sequence[Target], mtu: int) -> Iterator[Chec
         # A host that does not run a kubelet may still be joining, and then has no tunnel yet.
         is_certain = not passing and any(prober.handshake(each.address) == 0 for each in blocked)
         message = f"answers come from {_addresses(blocked)} directly, but not through UDP port {tunnel.PORT}{rest}"
-        yield Check(Reason.TUNNEL_BLOCKED, "error" if is_certain else "warning", message)
+        yield findings.TUNNEL_BLOCKED.check(message, severity="error" if is_certain else "warning")
     if limited:
         overhead = tunnel.OVERHEAD[6 if ":" in limited[0].address else 4]
         message = (
             f"packets of {_largest(prober, limited[0].inner, mtu)} bytes pass through the tunnel to "
             f"{limited[0].address}, but none of {mtu} bytes, which need an MTU of {mtu + overhead} on the path{rest}"
         )
-        yield Check(Reason.TUNNEL_MTU, "warning" if passing else "error", message)
+        yield findings.TUNNEL_MTU.check(message, severity="warning" if passing else "error")
     if not (passing or blocked or any(_answers(prober, each.inner) for each in targets)):
         message = f"no answer from {_addresses(targets)} through the tunnel, nor directly on TCP port {kubelet.PORT}"
-        yield Check(Reason.TUNNEL_NOT_CHECKED, "warning", message)
+        yield findings.TUNNEL_NOT_CHECKED.check(message)
 
 
 def _largest(prober: Prober, address: str, mtu: int) -> int:

@@ -10,9 +10,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
+from kubefort.model.status import Check, Severity
 from kubefort.system import files
 
 from kubefort_agent.core.resources import old_etcd_data
@@ -63,8 +64,8 @@ async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:
         free = shutil.disk_usage(path).free if path.is_dir() else needed
         if free < needed:
             message = f"{directory} has {free // 2**20} MiB free (requires {needed // 2**20} MiB)"
-            hint = f"df -h {directory}   # free up disk space, or mount a larger disk"
-            found.append(Check("DiskSpace", "error" if free < needed // 4 else "warning", message, hint))
+            severity: Severity = "error" if free < needed // 4 else "warning"
+            found.append(findings.DISK_SPACE.check(message, parameter=directory, severity=severity))
     return found
 
 

@@ -12,6 +12,7 @@ import socket
 from collections.abc import Iterator
 from typing import cast
 
+from kubefort import findings
 from kubefort.kubeadm import kubelet
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, unit_name
 from kubefort.kubeadm.run_modes import run_modes
@@ -26,7 +27,7 @@ from kubefort.system.retry import within
 from kubefort_agent.core.components import kernel_settings
 from kubefort_agent.core.components.host_files import PROXY_ENVIRONMENT
 from kubefort_agent.core.components.kubelet import FLAGS_FILE, UNIT, pod_resolv_conf
-from kubefort_agent.core.resources import kubelet_settings, resolv_conf, sysctl
+from kubefort_agent.core.resources import resolv_conf, sysctl
 from kubefort_agent.core.resources.containerd_merge import RUNTIMES
 from kubefort_agent.core.resources.starts import started_with
 from kubefort_agent.features.adopt import running_kubelet
@@ -81,13 +82,8 @@ async def pod_name_servers(host: Host, spec: NodeSpec) -> list[Check]:
         "pods have no upstream name server, so they cannot resolve names outside the cluster: "
         f"{own or resolv_conf.SOURCES[0]} lists {', '.join(listed[:3])}"
         + (f", and no resolver serves queries at {copy.fallback}" if usable else ", which pods cannot reach")
-        + "; set kubelet.resolvConf"
     )
-    hint = (
-        "set kubelet.resolvConf in cluster.yaml to a file that lists the upstream servers, "
-        f"or let the resolver serve pods at {copy.fallback}"
-    )
-    return [Check("PodNameServers", "warning", message, hint)]
+    return [findings.POD_NAME_SERVERS.check(message, parameter=copy.fallback)]
 
 
 async def _serves_dns(address: str) -> bool:
@@ -117,8 +113,7 @@ async def open_files(host: Host, spec: NodeSpec) -> list[Check]:
         if config.value((*RUNTIMES, "runc", "base_runtime_spec")):  # the owner sets the limits there
             return ()
         message = f"pods can open only {limit} files, the limit of {unit}; the bundle's containerd allows 1048576"
-        hint = "add LimitNOFILE=1048576 under [Service] with `systemctl edit containerd`, and restart containerd"
-        return (Check("OpenFiles", "warning", message, hint),)
+        return (findings.OPEN_FILES.check(message),)
 
     if spec.cluster.container_runtime.source == "bundle" and not containerd_config.has_bundled_unit(host.root):
         return []
@@ -134,11 +129,9 @@ async def kernel_parameters(host: Host, spec: NodeSpec) -> list[Check]:
     written = dict(re.findall(r"^(\S+) = (.*)$", unit_files.read(host.root, sysctl.PATH), re.MULTILINE))
     wanted = written | {each.name: each.value for each in kernel_settings.sysctls(spec)}
     return [
-        Check(
-            "SysctlOverride",
-            "warning",
+        findings.SYSCTL_OVERRIDE.check(
             f"{file} sets {name} to {value[:40]} at boot and at `sysctl --system`, but the node needs {wanted[name]}",
-            f"remove that line from {file}",
+            parameter=str(file),
         )
         for name, value, file in overrides.sysctls(host.root, sysctl.PATH, wanted)
     ]
@@ -160,25 +153,23 @@ async def overridden_settings(host: Host, spec: NodeSpec) -> list[Check]:
     found = overrides.kubelet(host.root, [each.replace("%H", spec.node.name) for each in words], fields, flags)
     lines = (each for each in service.lines if each.path or each.key == "EnvironmentFile")
     paths = ", ".join(sorted({each.path or each.value.lstrip("-") for each in lines} - {str(FLAGS_FILE)}))
-    hint = f"remove the other value from {paths}, or make cluster.yaml agree with it"
-    return [Check("SettingOverride", "error", f"on this host, {each}", hint) for each in dict.fromkeys(found.values())]
+    messages = (f"on this host, {each}; see {paths}" for each in dict.fromkeys(found.values()))
+    return [findings.SETTING_OVERRIDE.check(each, parameter="kubelet", severity="error") for each in messages]
 
 
 def _warnings(host: Host, spec: NodeSpec, of_kubelet: list[str]) -> Iterator[Check]:
-    found = dict.fromkeys(of_kubelet, kubelet_settings.HINT)
+    warning = findings.SETTING_OVERRIDE.check
+    yield from (warning(each, parameter="kubelet") for each in dict.fromkeys(of_kubelet))
     own = (*PORTS, PROXY, *BALANCERS)
     for name in (name for name, mode in run_modes(spec).items() if mode == "systemd" and name in own):
         for path in overrides.command_drop_ins(host.root, f"{unit_name(name)}.service"):
-            found[f"{path} replaces the command of {name}"] = "remove the drop-in, and use extraArgs in cluster.yaml"
+            yield warning(f"{path} replaces the command of {name}; use extraArgs instead", parameter=unit_name(name))
     proxies = re.findall(r"^(HTTPS?_PROXY)=(.*)$", unit_files.read(host.root, PROXY_ENVIRONMENT), re.MULTILINE)
     for name in ("containerd", "kubelet") if proxies else ():
         for pid in processes.masters(name, "", host.root)[:1]:
             with contextlib.suppress(OSError):
                 if not {*proxies} <= processes.environment(pid, host.root).items():
-                    hint = f"remove the other proxy from what `systemctl cat {name}` lists, and restart {name}"
-                    found[f"{name} does not run with the proxy in cluster.yaml"] = hint
-    if found:  # one check, because `kfctl doctor` shows one for each name
-        yield Check("SettingOverride", "warning", "; ".join(found), "\n".join(dict.fromkeys(found.values())))
+                    yield warning(f"{name} does not run with the proxy in cluster.yaml", parameter=name)
 
 
 REPEATED = {

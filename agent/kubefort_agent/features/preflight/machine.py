@@ -7,6 +7,7 @@ import platform
 import re
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.kubeadm.kubelet import keeps_swap
 from kubefort.kubeadm.proxy import proxy_modules
 from kubefort.model.spec import NodeSpec
@@ -43,14 +44,7 @@ async def processors(host: Host, spec: NodeSpec) -> list[Check]:
     found = len(os.sched_getaffinity(0))
     if not spec.is_control_plane or found >= CONTROL_PLANE_CPUS:
         return []
-    return [
-        Check(
-            "NumCPU",
-            "error",
-            f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})",
-            "add a CPU to the machine",
-        )
-    ]
+    return [findings.NUM_CPU.check(f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})")]
 
 
 async def memory(host: Host, spec: NodeSpec) -> list[Check]:
@@ -60,7 +54,7 @@ async def memory(host: Host, spec: NodeSpec) -> list[Check]:
     if found >= needed:
         return []
     message = f"found {found // 10**6} MB of memory (requires {needed // 10**6} MB)"
-    return [Check("Mem", "error" if spec.is_control_plane else "warning", message, "add memory to the machine")]
+    return [findings.MEM.check(message, severity="error" if spec.is_control_plane else "warning")]
 
 
 async def system(host: Host, spec: NodeSpec) -> list[Check]:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from importlib import import_module
 
-import msgspec
 from kubefort.errors import describe
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
@@ -40,6 +39,7 @@ SIZE_CHECKS = ("NumCPU", "Mem")
 """Checks that are only warnings on an adopted host, which already runs its components."""
 EARLY_CHECKS = (*BARE_HOST_CHECKS, "NumCPU", "Mem", "SystemVerification", "Module", "Hostname", "AppArmor", "SELinux")
 """Quick checks that need neither a bundle nor the coordinator."""
+NOT_RUN_HINT = "check the requirement by hand"
 
 
 def checkers() -> dict[str, Checker]:
@@ -56,7 +56,7 @@ async def preflight(host: Host, spec: NodeSpec, only: tuple[str, ...] = ()) -> t
     }
     results = await asyncio.gather(*(_run(name, checker, host, spec) for name, checker in chosen.items()))
     ignored = (*spec.ignored_checks, *(SIZE_CHECKS if spec.adopted else ()))
-    found = [_downgrade_if_ignored(check, ignored) for checks in results for check in checks]
+    found = [check.unless_ignored(ignored) for checks in results for check in checks]
     return tuple(sorted(found, key=lambda check: (check.severity, check.name)))
 
 
@@ -64,11 +64,4 @@ async def _run(name: str, checker: Checker, host: Host, spec: NodeSpec) -> list[
     try:
         return list(await checker(host, spec))
     except Exception as error:  # noqa: BLE001 - the other checks must still report their results
-        return [Check(name, "warning", f"cannot run this check: {describe(error)}")]
-
-
-def _downgrade_if_ignored(check: Check, ignored: tuple[str, ...]) -> Check:
-    names = {name.lower() for name in ignored}
-    if check.severity == "error" and names & {check.name.lower(), "all"}:
-        return msgspec.structs.replace(check, severity="warning")
-    return check
+        return [Check(name, "warning", f"cannot run this check: {describe(error)}", NOT_RUN_HINT)]

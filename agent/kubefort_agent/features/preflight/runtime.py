@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.kubeadm.names import components_of
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
@@ -21,11 +22,8 @@ _KUBELET_DRIVER = re.compile(r"^[^#\n]*--cgroup-driver[= ](\w+)", re.MULTILINE)
 async def runtime(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that containerd is running, if it is installed (kubeadm: CRI)."""
     state = await host.systemd.show("containerd.service")
-    found = []
-    if state.exists and not state.running:
-        message = f"containerd.service is {state.active} and will be started"
-        found.append(Check("CRI", "warning", message, "systemctl enable --now containerd"))
-    return found
+    message = f"containerd.service is {state.active} and will be started"
+    return [findings.CRI.check(message)] if state.exists and not state.running else []
 
 
 async def cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:

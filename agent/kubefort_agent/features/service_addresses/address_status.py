@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+from kubefort import findings
 from kubefort.kubeadm.run_modes import VIP, holds_service_addresses
 from kubefort.model import vip_services
 from kubefort.model.bounds import is_address
@@ -23,7 +24,6 @@ from kubefort_agent.vip import client
 
 INTERVAL_S = 1.0
 _NETWORKS_INTERVAL_S = 30.0
-NOT_RESPONDING, DEGRADED = "ServiceAddressesNotServed", "ServiceAddressesDegraded"
 _GRACE_POLLS = 10
 """kubefort-vip does not respond while it starts or restarts, and its peers get their specs at other times."""
 
@@ -69,15 +69,13 @@ async def _with_connections(spec: NodeSpec, addresses: tuple[str, ...]) -> tuple
 
 def problems(status: ServiceAddressStatus | None) -> tuple[Check, ...]:
     """Return the host's own problems. The coordinator judges holders and conflicts, because it sees all hosts."""
-    hint = f"run `kfctl logs {VIP} --host HOST` to find the cause"
     if status is None:
         message = f"{VIP} does not respond, so this host can neither hold Service addresses nor update their routes"
-        return (Check(NOT_RESPONDING, "warning", message, hint),)
-    found = [Check(DEGRADED, "warning", warning, hint) for warning in status.warnings]
+        return (findings.ADDRESSES_NOT_SERVED.check(message),)
+    found = [findings.ADDRESSES_DEGRADED.check(warning) for warning in status.warnings]
     if status.silent_peers:
         message = f"no advertisements for Service addresses arrive from {', '.join(status.silent_peers[:5])}"
-        hint = "check that those hosts are up, in this host's network, and that IP protocol 112 is allowed between them"
-        found.append(Check(DEGRADED, "warning", message, hint))
+        found.append(findings.ADDRESS_PEERS_SILENT.check(message))
     return tuple(found)
 
 
@@ -103,7 +101,7 @@ class ServiceWatch:
                 status = await read_status(spec, self._root)
             except TimeoutError:
                 timed_out = True
-            if self._report.grace.is_unknown(NOT_RESPONDING, ok=status is not None, timed_out=timed_out):
+            if self._report.grace.is_unknown("service addresses", ok=status is not None, timed_out=timed_out):
                 return  # the last report stays
             found = problems(status)
         self._bad_polls = self._bad_polls + 1 if found else 0

@@ -14,13 +14,14 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from functools import partial
 from typing import Any
 
+from kubefort import findings
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS, unit_name
 from kubefort.model import cluster_shutdown
 from kubefort.model.cluster_shutdown import STEPS, Countdown, Step, has_reached
 from kubefort.model.document import decode, encode
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check, ShutdownStatus
+from kubefort.model.status import ShutdownStatus
 from kubefort.system import files, log, paths
 from kubefort.system.process import run
 from kubefort.system.retry import unless
@@ -107,8 +108,7 @@ class ClusterShutdown:
             "control-plane": partial(self._stop_components, SERVERS),
             "power-off": self._stop_etcd,
         }
-        hint = "wait until the host is off, then power it on; if it stays on, run `systemctl reboot` on it"
-        self._report.warn("shutdown", (Check("ClusterShutdown", "error", "`kfctl shutdown` is stopping it", hint),))
+        self._report.warn("shutdown", (findings.CLUSTER_SHUTDOWN.check("`kfctl shutdown` is stopping it"),))
         self._report.shutdown(ShutdownStatus())
         await self._attempt("set the deadline", boot.force_power_off_at(countdown.forced), time.monotonic() + 5.0)
         begins = 0.0

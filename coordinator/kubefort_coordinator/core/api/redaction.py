@@ -180,7 +180,10 @@ class Redactor:
             return message and hide(without_quotations(message))
 
         def checks(found: tuple[Check, ...]) -> tuple[Check, ...]:
-            return tuple(replace(each, message=text(each.message), hint=text(each.hint)) for each in found)
+            return tuple(
+                replace(each, message=text(each.message), hint=text(each.hint), parameter=text(each.parameter))
+                for each in found
+            )
 
         pending = (replace(each, message=f"{each.resource or 'host'}: {each.reason}") for each in status.pending)
         status = replace(

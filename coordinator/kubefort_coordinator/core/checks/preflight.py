@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 
 import msgspec
+from kubefort import findings
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import network_of
 from kubefort.model.bgp import Bgp
@@ -14,7 +15,6 @@ from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
-from kubefort.model.text import one_line
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import artifacts_for
@@ -111,15 +111,7 @@ def checks(coordinator: Coordinator, host: str) -> list[Check] | None:
     if status is None or status.observed_generation < spec.generation or status.preflight is None:
         return None
     compared = [check for compare in COMPARISONS.values() for check in compare(coordinator, host)]
-    return _downgrade_ignored((*status.preflight, *compared), spec.ignored_checks)
-
-
-def _downgrade_ignored(found: Iterable[Check], ignored: Iterable[str]) -> list[Check]:
-    names = {each.lower() for each in ignored}
-    return [
-        msgspec.structs.replace(check, severity="warning") if {check.name.lower(), "all"} & names else check
-        for check in found
-    ]
+    return [each.unless_ignored(spec.ignored_checks) for each in (*status.preflight, *compared)]
 
 
 async def of_members(
@@ -156,7 +148,7 @@ async def of_members(
         answer = answers.results.get(name, (silence if name in required else UNANSWERED,))
         own = dict.fromkeys((*(status.warnings if status else ()), *clock(coordinator, name), *answer))
         skipped = (*coordinator.publisher.spec(host.name).ignored_checks, *ignored) if own else ()
-        found += ((name, check) for check in _downgrade_ignored(own, skipped))
+        found += ((name, check.unless_ignored(skipped)) for check in own)
     return found
 
 
@@ -179,9 +171,9 @@ async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[Found]
     for error in answers.failures.values():
         raise error
     return [
-        (name, msgspec.structs.replace(check, hint=""))
+        (name, msgspec.structs.replace(check, hint="").unless_ignored(coordinator.publisher.spec(name).ignored_checks))
         for name in names
-        for check in _downgrade_ignored(answers.results[name], coordinator.publisher.spec(name).ignored_checks)
+        for check in answers.results[name]
     ]
 
 
@@ -197,10 +189,9 @@ async def of_settings(
     answers = await fan_out(connected, ask, timeout=None, at_once=AT_ONCE, total=TOTAL_TIMEOUT_S)
     silence = (Check(what, "warning", "not checked, because the agent did not answer"),)
     return [
-        (name, check)
+        (name, check.unless_ignored(coordinator.publisher.spec(name).ignored_checks))
         for name in settings
-        if (found := answers.results.get(name, silence))
-        for check in _downgrade_ignored(found, coordinator.publisher.spec(name).ignored_checks)
+        for check in answers.results.get(name, silence)
     ]
 
 
@@ -220,13 +211,7 @@ def report(found: Iterable[Found]) -> str:
         if matching:
             lines.append(f"{len(matching)} {severity}{'s' if len(matching) > 1 else ''}:")
         for check, names in islice(matching.items(), MAX_FINDINGS):
-            lines.append(f"  {format_names(names, 50)}: [{check.name}] {check.message}")
-            lines += [f"    {line}" for line in check.hint.splitlines()]
+            lines.append(f"  {format_names(names, 50)}: " + findings.describe(check, names[0], "\n    "))
         if len(matching) > MAX_FINDINGS:
             lines.append(f"  and {len(matching) - MAX_FINDINGS} more")
     return "\n".join(lines)
-
-
-def describe(check: Check) -> str:
-    """Format a finding as one line."""
-    return f"[{check.name}] {check.message}" + (f"; {one_line(check.hint, 4000)}" if check.hint else "")

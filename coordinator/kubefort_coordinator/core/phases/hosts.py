@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import CONTROL_PLANE
 
@@ -56,7 +57,7 @@ class Preflight(Phase):
             found += ((unchanged[-1], check) for check in pod_subnets.checks(cluster, enrolled))
         done = _require_no_errors(found)
         for name, check in found:
-            coordinator.events.record(name, "PreflightWarning", preflight.describe(check), warning=True)
+            coordinator.events.record(name, "PreflightWarning", findings.describe(check, name), warning=True)
         return done
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from itertools import takewhile
 
+from kubefort.findings import ETCD_OLD_DATA_LIMIT
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import CrashSignature, explain
-from kubefort.model.etcd_copies import LIMIT_REACHED
 from kubefort.model.etcd_operation import STOP_PHASE, DefragmentEtcdArguments, RebuildEtcdArguments
 from kubefort.model.status import Condition
 from kubefort.system.paths import ETCD_DATA
@@ -102,7 +102,7 @@ async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArgum
 def _may_try(coordinator: Coordinator, host: str) -> bool:
     """Return whether the agent can act now, can keep another old data directory, and the retry interval has passed."""
     session = coordinator.sessions.session(host)
-    if session.status is not None and any(each.name == LIMIT_REACHED for each in session.status.warnings):
+    if session.status is not None and any(each.name == ETCD_OLD_DATA_LIMIT.id for each in session.status.warnings):
         return False
     connected = session.connections > 0 and not waits_for_disk(coordinator, host)
     return connected and not coordinator.hosts.is_paused(host) and _retry_due(coordinator, "rebuild-etcd", host)

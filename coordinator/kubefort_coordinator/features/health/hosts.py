@@ -9,7 +9,9 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kubefort.model import fixes, health, tunnel
+from kubefort import findings
+from kubefort.diagnosis.hosts import other_messages
+from kubefort.model import fixes, health
 from kubefort.model.fixes import Fixes
 from kubefort.model.health import HostHealth, Problem, Reason
 from kubefort.model.status import Check
@@ -34,72 +36,6 @@ SLOWER = 3.0
 POLL_S = 0.02
 FAIR_SHARE = 0.2
 """A host that had less than this share of the total time is not slow, and counts as not asked."""
-
-_SYSTEM = ("kubectl", "-n", "kube-system")
-_DNS = (
-    fixes.inspect(*_SYSTEM, "get", "pods", "-l", "k8s-app=kube-dns", "-o", "wide"),
-    fixes.inspect(*_SYSTEM, "logs", "-l", "k8s-app=kube-dns"),
-)
-_PROXY = fixes.inspect(*_SYSTEM, "get", "pods", "-l", "k8s-app=kube-proxy", "-o", "wide")
-_FIREWALL = fixes.shell("ip route; nft list ruleset", "check the routes to pods, and the firewall")
-_STALE = fixes.inspect(
-    "kfctl", "nodes", shows="a host that is paused or disconnected does not accept the tunnel from new hosts"
-)
-_AGENT_LOGS = (fixes.logs("kubefort-agent", "{host}"),)
-_EFFECTIVE = (fixes.shell("containerd config dump", "shows the effective configuration"),)
-_TEXTS: dict[str, tuple[str, Fixes]] = {
-    # the reasons that an agent may report: message, fixes
-    Reason.CHECK_FAILED: ("the agent could not run its health check", _AGENT_LOGS),
-    Reason.DNS_TIMEOUT: ("cluster DNS does not respond", (*_DNS, _FIREWALL)),
-    Reason.UNKNOWN: ("a check got no answer in time, probably because of the load", (fixes.shell("uptime; top"),)),
-    Reason.DNS_FAILED: ("cluster DNS lookups fail", _DNS),
-    Reason.LOCAL_DNS_FAILED: (
-        "the DNS server in kubelet's clusterDNS setting fails",
-        (fixes.inspect(*_SYSTEM, "get", "pods", "-o", "wide", shows="install or repair the node-local DNS cache"),),
-    ),
-    Reason.SERVICE_UNREACHABLE: ("the kubernetes Service does not respond", (_PROXY, _FIREWALL)),
-    Reason.PROXY_UNHEALTHY: ("kube-proxy is unhealthy", (_PROXY, fixes.by_hand("read the pod's logs, or delete it"))),
-    Reason.TUNNEL_BLOCKED: (
-        "the tunnel to pods on other subnets is blocked",
-        (
-            fixes.by_hand(
-                f"allow UDP port {tunnel.PORT} between all hosts, both ways, on routers and in host firewalls"
-            ),
-            _STALE,
-        ),
-    ),
-    Reason.TUNNEL_MTU: (
-        "the MTU between the subnets is too small for the tunnel",
-        (
-            fixes.by_hand(
-                "raise the MTU of the links between the subnets, or lower that of the hosts' interfaces to match"
-            ),
-        ),
-    ),
-    Reason.TUNNEL_NOT_CHECKED: (
-        "the tunnel to pods on other subnets could not be checked",
-        (
-            fixes.by_hand(
-                "ping the hosts on other subnets; check the routes and the firewalls between the subnets", host="{host}"
-            ),
-        ),
-    ),
-    Reason.RUNTIME_UNHEALTHY: ("the container runtime does not respond", (fixes.inspect("kfctl", "doctor", "{host}"),)),
-    Reason.CONTAINERD_CONFIG: ("containerd's configuration lacks settings that the cluster needs", _EFFECTIVE),
-    Reason.CONTAINERD_DROP_IN: (
-        "a drop-in overrides containerd's configuration",
-        (fixes.by_hand("move the drop-in's settings into containerd's main configuration file", host="{host}"),),
-    ),
-    Reason.CONTAINERD_NOT_CHECKED: ("containerd's configuration was not checked", _EFFECTIVE),
-    Reason.DUPLICATE_MANIFEST: (
-        "a second file defines a static pod of the cluster",
-        (fixes.by_hand("move the file out of /etc/kubernetes/manifests; the pod may then restart", host="{host}"),),
-    ),
-    Reason.NO_SERVICE_ROUTE: (
-        "cluster DNS and Services were not checked: no route to the service subnet",
-        (fixes.shell("ip route", "add a default route, or a route to the service subnet"),),
-    ),
-}
 
 
 @dataclass(frozen=True)
@@ -206,24 +142,18 @@ def unchecked(coordinator: Coordinator, answers: Answers, silent_s: float) -> li
 
 
 def failed_checks(failed: Mapping[str, Sequence[Check]]) -> list[Problem]:
-    """Report each reason once, with all hosts that have it and the details of the first, errors before warnings."""
-    by_reason: dict[str, dict[str, Check]] = {}
+    """Report each finding once, with all hosts that have it and their different messages, errors before warnings."""
+    by_id: dict[str, list[tuple[str, Check]]] = {}
     for name in sorted(failed):
         for check in failed[name]:
-            by_reason.setdefault(check.name, {})[name] = check
+            by_id.setdefault(check.name, []).append((name, check))
     found = []
-    for reason, checks in by_reason.items():
-        hosts = tuple(sorted(checks, key=lambda name: checks[name].severity != "error"))
-        message, todo = _TEXTS.get(reason, (f"the check {reason} fails", _AGENT_LOGS))
-        first = checks[hosts[0]]
-        found.append(
-            Problem(
-                Reason(reason) if reason in _TEXTS else Reason.HOST_CHECK_FAILED,
-                f"{message} on {format_names(hosts)}",
-                one_line(first.message, 400),
-                fixes.filled(todo, host=hosts[0]),
-                hosts,
-                first.severity,
-            )
-        )
+    for id, checks in by_id.items():
+        checks.sort(key=lambda each: each[1].severity != "error")
+        hosts, first = tuple(dict(checks)), checks[0][1]
+        finding, messages = findings.of(first), [(name, one_line(each.message, 400)) for name, each in checks]
+        what = f"unknown finding {id}" if finding is findings.UNDECLARED else finding.summary or id
+        why = "\n".join((messages[0][1], *other_messages(messages)))
+        todo = finding.fixes_for(hosts[0], first.parameter)
+        found.append(Problem(finding.reason, f"{what} on {format_names(hosts)}", why, todo, hosts, first.severity))
     return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.versions import Version, parse
 
@@ -69,7 +70,7 @@ async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...
     """Run preflight on the cluster's hosts, and return one message for each failed check, errors first."""
     found = preflight.by_check(await preflight.of_members(coordinator, version, ignored, total_s=ANSWER_S))
     lines = [
-        f"{prefix}{format_names(names)}: {preflight.describe(check)}"
+        f"{prefix}{format_names(names)}: {findings.describe(check, names[0])}"
         for severity, prefix in (("error", "preflight would fail on "), ("warning", ""))
         for check, names in found.items()
         if check.severity == severity

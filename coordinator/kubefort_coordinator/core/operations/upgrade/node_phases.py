@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from kubefort import findings
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings
 from kubefort.model.removed_flags import in_version
@@ -102,7 +103,7 @@ class UpgradeNodes(ChangeHosts):
             hint = f"fix the errors, {resume}; to skip a check, re-run the command with --ignore-preflight-errors=NAME"
             return Pause(f"preflight found {preflight.report(found)}", hint)
         for name, check in found:
-            coordinator.events.record(name, "PreflightWarning", preflight.describe(check), warning=True)
+            coordinator.events.record(name, "PreflightWarning", findings.describe(check, name), warning=True)
         self.checked.update(names)
         return None
 

@@ -24,20 +24,7 @@ _BETWEEN_PODS = (
         "if the network drops the addresses of pods, allow them, or create the cluster with podTunnel: always"
     ),
 )
-_PROXY = (
-    fixes.inspect(
-        "kubectl",
-        "-n",
-        "kube-system",
-        "get",
-        "pods",
-        "-l",
-        "k8s-app=kube-proxy",
-        "-o",
-        "wide",
-        shows="read the log of the one on {host}",
-    ),
-)
+_PROXY = (fixes.system_pods("kube-proxy", "read the log of the one on {host}"),)
 _DNS = (fixes.inspect("kubectl", "-n", "kube-system", "logs", "-l", "k8s-app=kube-dns"),)
 _RUNTIME = (fixes.by_hand("correct what the kubelet's error names", host="{host}"), fixes.logs("containerd", "{host}"))
 _CONTROL_PLANE = (

@@ -16,6 +16,7 @@ from typing import Any
 import grpc
 import msgspec
 import pytest
+from kubefort import findings
 from kubefort.disks import WAITING, Directory, Disks
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
@@ -200,7 +201,7 @@ async def test_image_is_fetched_again_or_named(running: Node, blob: str, registr
     before = running.store.snapshots
     if registry == "down":
         running.registry.close()
-        assert await running.findings() == [reasons.IMAGE_DAMAGED]
+        assert await running.findings() == [findings.IMAGE_DAMAGED.id]
         assert APP in running.report.status().warnings[0].message
         assert (running.store.snapshots, running.events) == (before, [])
     else:
@@ -235,7 +236,7 @@ async def test_layer_in_use_is_replaced_only_afterwards(running: Node, kind: str
     for file in running.copies("base"):
         damage(file, "empty")
     before = running.store.snapshots
-    assert (await running.findings(), running.store.snapshots) == ([reasons.IMAGE_DAMAGED_IN_USE], before)
+    assert (await running.findings(), running.store.snapshots) == ([findings.IMAGE_DAMAGED_IN_USE.id], before)
     running.ctr("containers", "rm", user)
     running.host.path(f"/proc/{int(user[:4], 16)}/cgroup").unlink(missing_ok=True)
     assert await running.findings(RETRY_S) == []
@@ -310,7 +311,9 @@ async def test_damaged_database_is_left_alone(node: Node, blocker: str) -> None:
             (node.containerd.directory / "containerd.log").write_text("containerd: write: no space left on device\n")
         assert await ContainerdState().diff(node.host) == ()
         await node.watch.check_containerd()
-    expected = {"running": [reasons.RUNTIME_NEEDS_REBOOT], "full-disk": []}.get(blocker, [reasons.CONTAINERD_DAMAGED])
+    expected = {"running": [findings.RUNTIME_NEEDS_REBOOT.id], "full-disk": []}.get(
+        blocker, [findings.CONTAINERD_DAMAGED.id]
+    )
     assert [each.name for each in node.report.status().warnings] == expected
     with pytest.raises(bolt.Damaged):
         bolt.read(records)
@@ -318,7 +321,7 @@ async def test_damaged_database_is_left_alone(node: Node, blocker: str) -> None:
 
 async def test_container_that_containerd_has_forgotten_is_named(running: Node) -> None:
     running.ctr("containers", "rm", running.container(APP, runs=True))
-    assert await running.findings() == [reasons.RUNTIME_NEEDS_REBOOT]
+    assert await running.findings() == [findings.RUNTIME_NEEDS_REBOOT.id]
 
 
 async def test_cluster_inside_a_pod_is_not_taken_for_a_forgotten_container(running: Node) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import docker as sdk
 import pytest
+from kubefort import findings
 from kubefort.errors import KubefortError
-from kubefort.model import reasons
 from kubefort.model.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
@@ -140,9 +140,9 @@ async def test_what_another_user_has_is_left_alone(daemon: Daemon) -> None:
         binary = daemon.zero("overlay2/*/diff/etcd")
         await daemon.converge()
         assert (found := await STATE.damage(daemon.host)) is not None
-        assert (found.blocker and found.blocker.name, binary.exists()) == (reasons.DOCKER_IMAGE_DAMAGED, True)
+        assert (found.blocker and found.blocker.name, binary.exists()) == (findings.DOCKER_IMAGE_DAMAGED.id, True)
     database = daemon.zero("volumes/metadata.db")
     with daemon.started():
         await STATE.apply(daemon.host)
         assert (found := await STATE.damage(daemon.host)) is not None
-        assert (found.blocker and found.blocker.name, database.exists()) == (reasons.DOCKER_DAMAGED, True)
+        assert (found.blocker and found.blocker.name, database.exists()) == (findings.DOCKER_DAMAGED.id, True)

@@ -24,6 +24,7 @@ from kubefort_agent.core.resources.starts import record_start
 from kubefort_agent.features.adopt import checks, running_kubelet
 from kubefort_agent.features.health.host_checks import check_host
 from kubefort_agent.features.preflight import preflight
+from kubefort_agent.features.preflight.registry import NOT_RUN_HINT
 from kubefort_agent.system import Host
 from msgspec.structs import replace
 
@@ -79,7 +80,7 @@ class Kubeadm:
 
     async def errors(self, spec: NodeSpec = WORKER, *only: str) -> list[str]:
         found = await preflight(self.host, spec, only or adopted.HOST_CHECKS)
-        assert not [each for each in found if not each.hint], "a check crashed"
+        assert not [each for each in found if each.hint == NOT_RUN_HINT], "a check crashed"
         return [each.name for each in found if each.severity == "error"]
 
     def kept(self) -> HostKubelet:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from kubefort.diagnosis.hosts import fix_for
+from kubefort import findings
 from kubefort.model.routes import RouteTable, digest_of
 from kubefort.system import files
 from kubefort_agent.core.reconcile.report import Report
@@ -33,7 +33,9 @@ def test_each_family_has_its_own_limit(host: Host, hosts: int, limits: dict[int,
         files.write(host.path(LIMIT.format(family)), f"{limit}\n")
     for family, check in zip(families, neighbor_table.warnings(host), strict=True):
         assert check.severity == "warning"
-        assert f"net.ipv{family}.neigh.default.gc_thresh3=" in str(fix_for(check, "w1")[0])
+        assert f"net.ipv{family}.neigh.default.gc_thresh3=" in str(
+            findings.of(check).fixes_for("w1", check.parameter)[0]
+        )
     assert {family: int(host.path(LIMIT.format(family)).read_text()) for family in limits} == limits
 
 

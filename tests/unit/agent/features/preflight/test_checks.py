@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from kubefort.findings import CATALOGUE
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.document import decode, encode
 from kubefort.model.spec import Node, NodeSpec
@@ -153,7 +154,7 @@ async def test_ignored_errors_and_crashed_checks_are_warnings(host: Host, monkey
 
 
 @pytest.mark.parametrize(("address", "pods"), [("192.0.2.1", "10.244.0.0/16"), ("2001:db8::1", "fd00:1::/56")])
-async def test_all_checks_run_on_any_host_and_all_errors_come_with_a_hint(
+async def test_all_checks_run_on_any_host_and_all_errors_have_a_hint_or_fixes(
     host: Host, place: Place, address: str, pods: str
 ) -> None:
     place("/proc/net/route", "Iface\n")
@@ -162,7 +163,7 @@ async def test_all_checks_run_on_any_host_and_all_errors_come_with_a_hint(
     found = await preflight(host, NodeSpec(1, cluster, Node("n1", address, "control-plane"), "enrolled"))
     assert any(check.name == "ContainerRuntime" for check in found)
     assert {check.name.partition("-")[0] for check in found} <= set(registry.checkers())
-    assert all(check.hint for check in found if check.severity == "error")
+    assert all(bool(check.hint) != (check.name in CATALOGUE) for check in found if check.severity == "error")
     assert not [check for check in found if "cannot run this check" in check.message]
 
 

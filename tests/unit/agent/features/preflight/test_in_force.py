@@ -45,7 +45,7 @@ def with_settings(stage: Any = "enrolled", **settings: Any) -> NodeSpec:
 async def test_loopback_resolver_is_a_warning_of_preflight_and_doctor(host: Host, place: Place) -> None:
     place("/etc/resolv.conf", LOOPBACK_ONLY)
     (check,) = await in_force.pod_name_servers(host, WORKER)
-    assert (check.severity, "kubelet.resolvConf" in check.hint) == ("warning", True)
+    assert (check.severity, check.parameter) == ("warning", WORKER.node.address)
     spec, report = with_settings("node"), Report("n1", host.root)
     await pod_resolv_conf(spec).apply(host)
     report.record_outcome(spec, Outcome(), None)
@@ -232,7 +232,7 @@ async def test_containerd_with_another_proxy(host: Host, place: Place, running: 
 async def test_joining_host_with_a_kubelet_drop_in(host: Host, place: Place, line: str, errors: int) -> None:
     place(path := "/etc/systemd/system/kubelet.service.d/20-own.conf", f"[Service]\n{line}\n")
     found = await in_force.overridden_settings(host, with_settings())
-    assert [(each.severity, path in each.hint) for each in found] == [("error", True)] * errors
+    assert [(each.severity, path in each.message) for each in found] == [("error", True)] * errors
 
 
 async def test_kubeadms_kubelet_may_read_another_file_until_it_is_adopted(host: Host) -> None:
@@ -272,5 +272,5 @@ async def test_check_that_keeps_crashing_is_reported_instead_of_its_last_result(
         seen.append(report.status().warnings)
     (unknown,) = seen.pop(2)
     assert seen == [last] * 4
-    assert (unknown.name, unknown.severity, bool(unknown.hint)) == ("OpenFiles", "warning", True)
+    assert (unknown.name, unknown.severity) == ("WatcherFailed", "warning")
     assert ("s3cr3t" in unknown.message, "s3cr3t" in QUOTATION.sub("", unknown.message)) == (True, False)

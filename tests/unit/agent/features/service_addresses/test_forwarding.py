@@ -5,6 +5,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 import pytest
+from kubefort import findings
 from kubefort.model import vip_services
 from kubefort.model.cluster import Failover
 from kubefort.model.service_addresses import ServiceAddress
@@ -128,4 +129,4 @@ async def test_a_process_that_keeps_not_responding_is_a_warning(tmp_path: Path) 
     assert report.status().warnings == ()
     for _ in range(10):
         await watch.check(spec)
-    assert [each.name for each in report.status().warnings] == [address_status.NOT_RESPONDING]
+    assert [each.name for each in report.status().warnings] == [findings.ADDRESSES_NOT_SERVED.id]

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kubefort import findings
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.bgp import Bgp, BgpPeer
@@ -100,7 +101,7 @@ async def test_a_silent_worker_is_checked_before_its_own_step(
         return await ask(host, question, timeout)
 
     monkeypatch.setattr(coordinator.questions.preflight, "ask", slow)
-    assert f"w-2: {preflight.describe(preflight.UNANSWERED)}" in await plan(running)
+    assert f"w-2: {findings.describe(preflight.UNANSWERED, 'w-2')}" in await plan(running)
     state = await upgrade(running, options())
     assert (state.status, "w-2: [DiskSpace]" in state.error) == ("paused", True)
     assert [coordinator.hosts.has_version(name, NEW) for name in ("w-1", "w-2")] == [True, False]
