@@ -63,6 +63,14 @@ async def run(
     return output
 
 
+async def output_or_empty(*argv: str, timeout: float = 10.0) -> str:
+    """Return a command's standard output, or "" if it fails, times out or is not installed."""
+    try:
+        return (await run(*argv, timeout=timeout)).stdout
+    except CommandFailed:
+        return ""
+
+
 async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
     """Yield a command's output in chunks, buffering no more than the pipe holds.
 

@@ -7,17 +7,17 @@ import ipaddress
 import json
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
-from kubefort.errors import KubefortError
 from kubefort.model.status import Check
-from kubefort.system.process import run
+from kubefort.system.process import output_or_empty
 
 from kubefort_agent.system.host import Host
 from kubefort_agent.system.network import netfilter
 from kubefort_agent.system.network.routes import PROTOCOL
 
-TIMEOUT_S = 3.0
+_output = partial(output_or_empty, timeout=3.0)
 
 _DROP = re.compile(r"\[(\d+):\d+\] -A ((?!KUBE-|KUBEFORT-)\S+(?: .*)? -j (?:DROP|REJECT)\b.*)")
 _POLICY = re.compile(r":(FORWARD|PREROUTING|POSTROUTING) DROP \[(\d+):")
@@ -113,13 +113,6 @@ async def _nftables() -> Check | None:
             message = f"the nftables chain {name} discards all packets that its own rules do not accept"
             return Check("PacketFilter", "error", message, f"nft chain {name} '{{ policy accept; }}'")
     return None
-
-
-async def _output(*command: str) -> str:
-    """Return "" if the tool fails, or is not installed."""
-    with contextlib.suppress(KubefortError):
-        return (await run(*command, timeout=TIMEOUT_S)).stdout
-    return ""
 
 
 async def _json(*command: str) -> Any:

@@ -9,7 +9,7 @@ from kubefort.firewall import firewalls
 from kubefort.kubeadm.ports import reachable
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.system.process import CommandFailed, run
+from kubefort.system.process import output_or_empty
 
 from kubefort_agent.system import Host
 
@@ -34,7 +34,7 @@ async def other_firewall(host: Host, spec: NodeSpec) -> list[Check]:
     if firewalls.active(host.root):
         return []
     nftables, iptables = await asyncio.gather(
-        _output("nft", "list", "chains"), _output("iptables", "-w", "-S", "INPUT")
+        output_or_empty("nft", "list", "chains"), output_or_empty("iptables", "-w", "-S", "INPUT")
     )
     if not _DROP_POLICY.search(nftables) and not _DEFAULT_DENY.search(iptables):
         return []
@@ -42,13 +42,6 @@ async def other_firewall(host: Host, spec: NodeSpec) -> list[Check]:
     pods = ", ".join(spec.cluster.pod_subnets)
     hint = f"allow {', '.join(map(str, reachable(spec)))}, all traffic from {pods}, and forwarding from and to {pods}"
     return [Check("Firewall", "warning", message, hint)]
-
-
-async def _output(*argv: str) -> str:
-    try:
-        return (await run(*argv, timeout=10)).stdout
-    except CommandFailed:
-        return ""
 
 
 def has_ipv6(spec: NodeSpec) -> bool:
@@ -61,11 +54,7 @@ async def forward_policy(host: Host, spec: NodeSpec) -> list[Check]:
         return []
     found = []
     for binary in ("iptables", *(("ip6tables",) if has_ipv6(spec) else ())):
-        try:
-            policy = (await run(binary, "-w", "-S", "FORWARD", timeout=10)).stdout
-        except CommandFailed:
-            continue
-        if "-P FORWARD DROP" in policy:
+        if "-P FORWARD DROP" in await output_or_empty(binary, "-w", "-S", "FORWARD"):
             message = f"the {binary} FORWARD policy is DROP (Docker sets this); pods may not reach other hosts"
             found.append(Check("ForwardDrop", "warning", message, f"{binary} -P FORWARD ACCEPT"))
     return found

@@ -15,7 +15,7 @@ from kubefort.model.status import Check
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.kernel_settings import MODULES
-from kubefort_agent.system import Host, facts, kernel, swap
+from kubefort_agent.system import Host, facts, kernel, swap, unit_files
 from kubefort_agent.system.packages import install_command
 
 CONTROL_PLANE_CPUS = 2
@@ -83,10 +83,7 @@ def _controllers(root: Path) -> set[str]:
     version_2 = root / "sys/fs/cgroup/cgroup.controllers"
     if version_2.exists():
         return {*version_2.read_text().split()}
-    try:
-        rows = (root / "proc/cgroups").read_text().splitlines()[1:]
-    except OSError:
-        return set()
+    rows = unit_files.read(root, "/proc/cgroups").splitlines()[1:]
     return {row.split()[0] for row in rows if row.split()[-1] == "1"}
 
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import ipaddress
 import re
 import socket
-from pathlib import Path
 
 from kubefort.config.validation import is_name
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.system.process import CommandFailed, run
+from kubefort.system.process import output_or_empty
 
-from kubefort_agent.system import Host, facts
+from kubefort_agent.system import Host, facts, unit_files
 
 MAX_NAME_LENGTH = 63
 """The limit for a label value. The node name is the value of the kubernetes.io/hostname label."""
@@ -37,7 +36,7 @@ def _suggestion(name: str) -> str:
 
 async def _resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:
     entry = f"{spec.node.address} {name}"
-    answers = _in_hosts_file(host.path("/etc/hosts"), name)
+    answers = _in_hosts_file(host, name)
     # The first matching entry wins.
     hint = f"sed -i '1i {entry}' /etc/hosts" if answers else f"echo '{entry}' >> /etc/hosts"
     answers = answers or await _resolve(name)
@@ -50,22 +49,16 @@ async def _resolution(host: Host, spec: NodeSpec, name: str) -> list[Check]:
     return [Check("Hostname", "warning", f"{message} (expected {spec.node.address})", hint)]
 
 
-def _in_hosts_file(path: Path, name: str) -> list[str]:
-    try:
-        lines = path.read_text(errors="replace").splitlines()
-    except OSError:
-        return []
+def _in_hosts_file(host: Host, name: str) -> list[str]:
+    lines = unit_files.read(host.root, "/etc/hosts").splitlines()
     entries = (line.partition("#")[0].split() for line in lines)
     return next(([words[0]] for words in entries if name in words[1:]), [])
 
 
 async def _resolve(name: str) -> list[str]:
     """Resolve a name with NSS, including DNS. The timeout keeps a dead name server from delaying other checks."""
-    try:
-        output = await run("getent", "ahosts", name, timeout=2)
-    except CommandFailed:
-        return []
-    return list(dict.fromkeys(line.split()[0] for line in output.stdout.splitlines() if line.split()))
+    output = await output_or_empty("getent", "ahosts", name, timeout=2)
+    return list(dict.fromkeys(line.split()[0] for line in output.splitlines() if line.split()))
 
 
 CHECKS = {"Hostname": host_name}

@@ -7,7 +7,7 @@ import re
 from kubefort.kubeadm.ports import of_host
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.system.process import CommandFailed, run
+from kubefort.system.process import output_or_empty
 
 from kubefort_agent.system import Host
 from kubefort_agent.system.processes import listening
@@ -34,11 +34,8 @@ async def free(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def _owner(port: int) -> str:
-    try:
-        output = await run("ss", "-H", "-l", "-t", "-n", "-p", f"sport = :{port}", timeout=10)
-    except CommandFailed:
-        return "another process"
-    match = re.search(r'users:\(\("([^"]+)",pid=(\d+)', output.stdout)
+    output = await output_or_empty("ss", "-H", "-l", "-t", "-n", "-p", f"sport = :{port}")
+    match = re.search(r'users:\(\("([^"]+)",pid=(\d+)', output)
     return f"{match[1]} (process {match[2]})" if match else "another process"
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 from kubefort import findings
 from kubefort.kubeadm.names import components_of
@@ -13,7 +12,7 @@ from kubefort.model.status import Check
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import DEFAULTS
 from kubefort_agent.core.components.runtime import cgroup_driver as kubelets_cgroup_driver
-from kubefort_agent.system import Host, facts
+from kubefort_agent.system import Host, facts, unit_files
 from kubefort_agent.system.packages import install_command
 
 _KUBELET_DRIVER = re.compile(r"^[^#\n]*--cgroup-driver[= ](\w+)", re.MULTILINE)
@@ -31,7 +30,7 @@ async def cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:
     known = await facts.gather(host.root)
     wanted, found = kubelets_cgroup_driver(Context(spec, known)), []
     options = DEFAULTS.get(known.os_family, "/etc/default/kubelet")
-    if any(value != wanted for value in _KUBELET_DRIVER.findall(_read(host.path(options)))):
+    if any(value != wanted for value in _KUBELET_DRIVER.findall(unit_files.read(host.root, options))):
         message = f"{options} sets a different cgroup driver for kubelet (containerd uses {wanted})"
         hint = f"sed -Ei 's/--cgroup-driver[= ]\\w+//' {options}"
         found.append(Check("CgroupDriver", "error", message, hint))
@@ -45,13 +44,6 @@ async def docker(host: Host, spec: NodeSpec) -> list[Check]:
         return []
     message = f"docker.service not found, but run mode docker is set for {', '.join(names)}; bundles have no Docker"
     return [Check("Docker", "error", message, install_command(host, "docker", debian="docker.io", el="docker-ce"))]
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""
 
 
 CHECKS = {"CRI": runtime, "CgroupDriver": cgroup_driver, "Docker": docker}
