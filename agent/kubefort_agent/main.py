@@ -95,7 +95,7 @@ async def _run(root: Path) -> int:
     memory.limit_arenas()
     from kubefort_agent import desired
     from kubefort_agent.agent import Agent
-    from kubefort_agent.features.preflight import preflight
+    from kubefort_agent.features.preflight.registry import preflight
 
     await Agent(desired.DESIRED, preflight, root).run()
     return 0

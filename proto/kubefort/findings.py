@@ -174,7 +174,7 @@ DUPLICATE_MANIFEST = Finding(
 
 # DNS and Services.
 _FIREWALL = shell("ip route; nft list ruleset", "check the routes to pods, and the firewall")
-_DNS = (fixes.system_pods("kube-dns"), fixes.inspect("kubectl", "-n", "kube-system", "logs", "-l", "k8s-app=kube-dns"))
+_DNS = (fixes.system_pods("kube-dns"), fixes.inspect(*fixes.KUBECTL_SYSTEM, "logs", "-l", "k8s-app=kube-dns"))
 _PROXY = fixes.system_pods("kube-proxy")
 DNS_TIMEOUT = Finding(Reason.DNS_TIMEOUT, "error", *_DNS, _FIREWALL, summary="cluster DNS does not respond")
 DNS_FAILED = Finding(Reason.DNS_FAILED, "error", *_DNS, summary="cluster DNS lookups fail")

@@ -79,17 +79,9 @@ _BFD = (
 
 def words(session: BgpSession, host: str) -> tuple[str, str, Fixes]:
     """Return the message, detail and fixes for a faulty session. The message fits every host with the same fault."""
-    what, todo = (
-        _BFD if session.established else _CAUSES.get(session.failure or BgpFailure.OTHER, _CAUSES[BgpFailure.OTHER])
-    )
+    what, todo = _BFD if session.established else _CAUSES[session.failure or BgpFailure.OTHER]
     seen = "BGP is established; BFD is off on the router, or is blocked" if session.established else session.evidence
     local = f"local address {session.source or 'none'}, local AS {session.local_as}"
     why = f"peer {session.peer} (AS {session.peer_as}), {local}: {seen}"
     address = session.source or f"the address of {host}"
     return what, why, fixes.filled(todo, host=host, address=address, peer=session.peer, local_as=session.local_as)
-
-
-def unreadable(reply: str, host: str) -> tuple[str, str, Fixes]:
-    """Return the message, detail and fixes for a reply of BIRD that the agent cannot parse."""
-    todo = (fixes.shell("bird --version", host=host), fixes.by_hand("install a version of BIRD from 2.0.8 to 3.1"))
-    return "the agent cannot parse BIRD's reply, so what the host announces is unknown", reply, todo

@@ -277,7 +277,9 @@ def _state(reason: Reason, host: HostOverview, overview: Overview) -> _Words:
         case Reason.BGP_NOT_RESPONDING:
             return "BIRD is not responding, or has no peers", "", (fixes.journal(BGP_UNIT, name),)
         case Reason.BGP_UNREADABLE:
-            return bgp.unreadable(status.bgp.unreadable if status.bgp else "", name)
+            what = "the agent cannot parse BIRD's reply, so what the host announces is unknown"
+            todo = (fixes.shell("bird --version", host=name), fixes.by_hand("install BIRD 2.0.8 to 3.1"))
+            return what, status.bgp.unreadable if status.bgp else "", todo
         case Reason.HOST_PAUSED:
             what = f"the host is paused for another {duration(host.paused_until - overview.time)}"
             return what, f"pending changes: {pending}" if pending else "", _by_name(reason, name)

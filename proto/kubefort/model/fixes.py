@@ -48,6 +48,7 @@ class Fix(AgentReport, frozen=True):
 
 Fixes = tuple[Fix, ...]
 
+KUBECTL_SYSTEM = ("kubectl", "-n", "kube-system")
 _SHELL = ("sh", "-c")
 
 
@@ -103,7 +104,7 @@ def logs(component: str, host: str = "") -> Fix:
 def system_pods(app: str = "", shows: str = "") -> Fix:
     """Return the command that lists the pods in kube-system, or those whose label k8s-app is `app`."""
     selector = ("-l", f"k8s-app={app}") if app else ()
-    return inspect("kubectl", "-n", "kube-system", "get", "pods", *selector, "-o", "wide", shows=shows)
+    return inspect(*KUBECTL_SYSTEM, "get", "pods", *selector, "-o", "wide", shows=shows)
 
 
 def journal(unit: str, host: str) -> Fix:

@@ -18,7 +18,7 @@ from kubefort_agent import desired
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.resources import Resource
 from kubefort_agent.core.resources.host_files import OperatorFile
-from kubefort_agent.features.preflight import preflight
+from kubefort_agent.features.preflight.registry import preflight
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 

@@ -68,14 +68,9 @@ async def system(host: Host, spec: NodeSpec) -> list[Check]:
         found.append(Check("SystemVerification", "error", message, "upgrade the kernel"))
     missing = [name for name in CONTROLLERS if name not in _controllers(host.root)]
     if missing:
-        found.append(
-            Check(
-                "SystemVerification",
-                "error",
-                f"missing cgroup controllers: {', '.join(missing)}",
-                "enable them on the kernel command line, for example with cgroup_enable=memory",
-            )
-        )
+        message = f"missing cgroup controllers: {', '.join(missing)}"
+        hint = "enable them on the kernel command line, for example with cgroup_enable=memory"
+        found.append(Check("SystemVerification", "error", message, hint))
     return found
 
 

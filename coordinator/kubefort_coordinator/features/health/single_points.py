@@ -70,9 +70,7 @@ def problems(pods: Iterable[Placed]) -> Iterator[Problem]:
             "Kubefort moves a pod within a minute if there are two, and another node accepts it",
             (
                 fixes.inspect(
-                    "kubectl",
-                    "-n",
-                    "kube-system",
+                    *fixes.KUBECTL_SYSTEM,
                     "describe",
                     "deployment",
                     "coredns",

@@ -25,7 +25,7 @@ _BETWEEN_PODS = (
     ),
 )
 _PROXY = (fixes.system_pods("kube-proxy", "read the log of the one on {host}"),)
-_DNS = (fixes.inspect("kubectl", "-n", "kube-system", "logs", "-l", "k8s-app=kube-dns"),)
+_DNS = (fixes.inspect(*fixes.KUBECTL_SYSTEM, "logs", "-l", "k8s-app=kube-dns"),)
 _RUNTIME = (fixes.by_hand("correct what the kubelet's error names", host="{host}"), fixes.logs("containerd", "{host}"))
 _CONTROL_PLANE = (
     fixes.inspect(

@@ -23,8 +23,7 @@ from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.core.resources.starts import record_start
 from kubefort_agent.features.adopt import checks, running_kubelet
 from kubefort_agent.features.health.host_checks import check_host
-from kubefort_agent.features.preflight import preflight
-from kubefort_agent.features.preflight.registry import NOT_RUN_HINT
+from kubefort_agent.features.preflight.registry import NOT_RUN_HINT, preflight
 from kubefort_agent.system import Host
 from msgspec.structs import replace
 

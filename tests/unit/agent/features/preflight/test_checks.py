@@ -13,7 +13,8 @@ from kubefort.model.status import Check, NodeStatus
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.features.preflight import binaries as binary_checks
-from kubefort_agent.features.preflight import disks, machine, ports, preflight, registry
+from kubefort_agent.features.preflight import disks, machine, ports, registry
+from kubefort_agent.features.preflight.registry import preflight
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries
