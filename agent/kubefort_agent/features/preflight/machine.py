@@ -97,10 +97,8 @@ async def time_sync(host: Host, spec: NodeSpec) -> list[Check]:
 async def swap_areas(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn about active swap. The next stage disables it, unless the kubelet may run with swap."""
     areas = () if keeps_swap(spec.cluster) else swap.areas(host.root)
-    message, hint = (
-        f"swap is active on {', '.join(areas)} and will be disabled",
-        "to keep it, set kubelet.failSwapOn: false",
-    )
+    message = f"swap is active on {', '.join(areas)} and will be disabled"
+    hint = "to keep it, set kubelet.failSwapOn: false"
     return [Check("Swap", "warning", message, hint)] if areas else []
 
 

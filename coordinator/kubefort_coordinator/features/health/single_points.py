@@ -20,6 +20,9 @@ from kubefort_coordinator.features.health.cluster import ready_client
 MAX_PODS, TIMEOUT_S, SHOWN = 5000, 10.0, 20
 """Of a larger cluster, only the namespaces that come first are read, and the pods of CoreDNS."""
 _REPLICATED = ("Deployment", "ReplicaSet", "ReplicationController", "StatefulSet")
+_DESCRIBE_DNS = fixes.inspect(
+    *fixes.KUBECTL_SYSTEM, "describe", "deployment", "coredns", shows="check the replicas and the placement"
+)
 
 Placed = tuple[str, str]
 """A workload, such as "Deployment shop/web", and the node of one of its ready pods."""
@@ -68,16 +71,7 @@ def problems(pods: Iterable[Placed]) -> Iterator[Problem]:
             Reason.DNS_ON_ONE_HOST,
             f"cluster DNS depends on {min(dns)}, which has all ready CoreDNS pods",
             "Kubefort moves a pod within a minute if there are two, and another node accepts it",
-            (
-                fixes.inspect(
-                    *fixes.KUBECTL_SYSTEM,
-                    "describe",
-                    "deployment",
-                    "coredns",
-                    shows="check the replicas and the placement",
-                ),
-                fixes.inspect("kubectl", "get", "nodes"),
-            ),
+            (_DESCRIBE_DNS, fixes.inspect("kubectl", "get", "nodes")),
             severity="warning",
         )
     if shared := sorted((each[0], name, len(each)) for name, each in nodes.items() if len(each) > 1 == len({*each})):

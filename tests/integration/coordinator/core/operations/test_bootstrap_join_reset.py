@@ -100,6 +100,7 @@ async def test_failed_checks_are_reported_together_and_can_be_retried(running: R
         "    swapoff -a",
         "1 warning:",
         "  cp-1, cp-2: [NumCPU] few",
+        "    add CPUs to cp-1",
     ]
     assert {running.world.coordinator.records.require_host(host.name).stage for host in (first, second)} == {"enrolled"}
     first.preflight = second.preflight = ()

@@ -501,7 +501,7 @@ async def test_the_text_of_an_answer_is_bounded_and_cannot_control_the_terminal(
     found = findings(await checked(running))
     assert [each.severity for each in found] == ["error", "error"]
     for each in found:
-        assert (each.message + each.detail + each.reason + each.command).isprintable()
+        assert (each.message + each.detail + each.reason + "".join(map(str, each.fixes))).isprintable()
         assert max(len(each.message), len(each.detail)) < 1000
 
 
