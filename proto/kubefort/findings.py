@@ -158,6 +158,8 @@ _RAISE_LIMIT = "add LimitNOFILE=1048576 under [Service], then restart containerd
 OPEN_FILES = Finding("OpenFiles", "warning", _on_host(_RAISE_LIMIT, "systemctl", "edit", "containerd"))
 
 # Settings of the host's owner.
+_REMOUNT = _on_host("also remove noexec from /etc/fstab", *fixes.script(f"mount -o remount,exec {_MOUNT}"))
+NO_EXEC = Finding("NoExecMount", "warning", _REMOUNT)
 SYSCTL_OVERRIDE = Finding("SysctlOverride", "warning", _on_host("remove that line from {parameter}"))
 SETTING_OVERRIDE = Finding(
     "SettingOverride",
