@@ -7,8 +7,8 @@ import dataclasses
 from collections.abc import Iterable
 from typing import TypeVar
 
+from kubefort.findings import WATCHER_FAILED
 from kubefort.model.spec import NodeSpec
-from kubefort.model.status import Check
 from kubefort.model.text import quoted
 from kubefort.system.supervisor import Supervisor
 
@@ -49,7 +49,9 @@ class Watchers:
 
     def _report_failures(self) -> None:
         found = (
-            Check("WatcherFailed", "warning", f"the watcher {name} keeps failing: {quoted('its error', error[:400])}")
+            WATCHER_FAILED.check(
+                f"the watcher {name} keeps failing: {quoted('its error', error[:400])}", parameter=name
+            )
             for name, error in sorted(self.supervisor.failing.items())
         )
         self._report.warn("supervisor", tuple(found))

@@ -10,8 +10,8 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator
 
+from kubefort import findings
 from kubefort.errors import KubefortError, describe
-from kubefort.model import reasons
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
 from kubefort.system import log
@@ -106,7 +106,7 @@ class ContainerdWatcher(HostWatcher):
         if not (lost := sorted(before & self._unknown)):
             return ()
         message = f"{len(lost)} containers run that containerd does not know, such as {lost[0][:13]}"
-        return (Check(reasons.RUNTIME_NEEDS_REBOOT, "error", message),)
+        return (findings.RUNTIME_NEEDS_REBOOT.check(message),)
 
     async def _check_images(self, store: Store, spec: NodeSpec) -> None:
         now, present = self._clock(), set(store.images.values())

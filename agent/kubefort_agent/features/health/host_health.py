@@ -7,7 +7,8 @@ import random
 import time
 from collections.abc import Sequence
 
-from kubefort.model.health import CHECK_INTERVAL_S, HostHealth, Reason
+from kubefort import findings
+from kubefort.model.health import CHECK_INTERVAL_S, HostHealth
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Condition
 from msgspec.structs import replace
@@ -84,8 +85,8 @@ class HealthWatcher(HostWatcher):
         if began < self._began or not spec.reaches("node"):  # a slow check must not replace a later one
             return
         bad = [each for each in conditions if not each.ok and each.name in host_checks.RUNTIMES]
-        runtimes = [Check(Reason.UNKNOWN, "warning", f"{each.name}: {each.message}") for each in bad if each.unknown]
+        runtimes = [findings.TIMED_OUT.check(f"{each.name}: {each.message}") for each in bad if each.unknown]
         if failed := [f"{each.name}: {each.message}" for each in bad if each.failed]:
-            runtimes.append(Check(Reason.RUNTIME_UNHEALTHY, "error", "; ".join(failed)))
+            runtimes.append(findings.RUNTIME_UNHEALTHY.check("; ".join(failed)))
         self._began, self._found = began, (*runtimes, *checks)
         self._report.publish(checks=self._found)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from kubefort import findings
 from kubefort.model.status import Check
 
 from kubefort_agent.core.watchers.watcher import Found, HostWatcher
@@ -25,7 +26,7 @@ def warnings(host: Host) -> Iterator[Check]:
             continue
         if count >= FULL_RATIO * limit:
             message = f"the neighbor table can overflow and drop packets: {name} is {limit} for {count} hosts"
-            yield Check(f"NeighborTableIPv{family}", "warning", message)
+            yield findings.NEIGHBOR_TABLE.check(message, parameter=str(family))
 
 
 class NeighborTableWatcher(HostWatcher):

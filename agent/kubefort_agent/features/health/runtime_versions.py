@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from kubefort import findings
 from kubefort.model.runtimes import version_of
-from kubefort.model.status import Check, RuntimeStatus
+from kubefort.model.status import RuntimeStatus
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
 from kubefort_agent.core.watchers.watcher import Found, HostWatcher
@@ -33,10 +34,7 @@ class RuntimeWatcher(HostWatcher):
             runtime=RuntimeStatus(own, bundled, installations.has_unit_file("docker.service", self._host.root))
         )
         unused = bundled and binary and spec and spec.cluster.container_runtime.source == "auto"
-        warning = Check(
-            "UnusedContainerd",
-            "warning",
-            f"{binary} ({own}) is installed but not used; Kubernetes and Docker use the bundle's containerd {bundled}",
-            "remove the package, or set containerRuntime.source to host or bundle and run `kfctl apply`",
+        warning = findings.UNUSED_CONTAINERD.check(
+            f"{binary} ({own}) is installed but not used; Kubernetes and Docker use the bundle's containerd {bundled}"
         )
         return (warning,) if unused else ()

@@ -7,6 +7,7 @@ import platform
 import re
 from pathlib import Path
 
+from kubefort import findings
 from kubefort.kubeadm.kubelet import keeps_swap
 from kubefort.kubeadm.proxy import proxy_modules
 from kubefort.model.spec import NodeSpec
@@ -14,7 +15,7 @@ from kubefort.model.status import Check
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.kernel_settings import MODULES
-from kubefort_agent.system import Host, facts, kernel, swap
+from kubefort_agent.system import Host, facts, kernel, swap, unit_files
 from kubefort_agent.system.packages import install_command
 
 CONTROL_PLANE_CPUS = 2
@@ -43,14 +44,7 @@ async def processors(host: Host, spec: NodeSpec) -> list[Check]:
     found = len(os.sched_getaffinity(0))
     if not spec.is_control_plane or found >= CONTROL_PLANE_CPUS:
         return []
-    return [
-        Check(
-            "NumCPU",
-            "error",
-            f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})",
-            "add a CPU to the machine",
-        )
-    ]
+    return [findings.NUM_CPU.check(f"found {found} CPU (a control-plane host requires {CONTROL_PLANE_CPUS})")]
 
 
 async def memory(host: Host, spec: NodeSpec) -> list[Check]:
@@ -60,7 +54,7 @@ async def memory(host: Host, spec: NodeSpec) -> list[Check]:
     if found >= needed:
         return []
     message = f"found {found // 10**6} MB of memory (requires {needed // 10**6} MB)"
-    return [Check("Mem", "error" if spec.is_control_plane else "warning", message, "add memory to the machine")]
+    return [findings.MEM.check(message, severity="error" if spec.is_control_plane else "warning")]
 
 
 async def system(host: Host, spec: NodeSpec) -> list[Check]:
@@ -74,14 +68,9 @@ async def system(host: Host, spec: NodeSpec) -> list[Check]:
         found.append(Check("SystemVerification", "error", message, "upgrade the kernel"))
     missing = [name for name in CONTROLLERS if name not in _controllers(host.root)]
     if missing:
-        found.append(
-            Check(
-                "SystemVerification",
-                "error",
-                f"missing cgroup controllers: {', '.join(missing)}",
-                "enable them on the kernel command line, for example with cgroup_enable=memory",
-            )
-        )
+        message = f"missing cgroup controllers: {', '.join(missing)}"
+        hint = "enable them on the kernel command line, for example with cgroup_enable=memory"
+        found.append(Check("SystemVerification", "error", message, hint))
     return found
 
 
@@ -89,10 +78,7 @@ def _controllers(root: Path) -> set[str]:
     version_2 = root / "sys/fs/cgroup/cgroup.controllers"
     if version_2.exists():
         return {*version_2.read_text().split()}
-    try:
-        rows = (root / "proc/cgroups").read_text().splitlines()[1:]
-    except OSError:
-        return set()
+    rows = unit_files.read(root, "/proc/cgroups").splitlines()[1:]
     return {row.split()[0] for row in rows if row.split()[-1] == "1"}
 
 
@@ -111,10 +97,8 @@ async def time_sync(host: Host, spec: NodeSpec) -> list[Check]:
 async def swap_areas(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn about active swap. The next stage disables it, unless the kubelet may run with swap."""
     areas = () if keeps_swap(spec.cluster) else swap.areas(host.root)
-    message, hint = (
-        f"swap is active on {', '.join(areas)} and will be disabled",
-        "to keep it, set kubelet.failSwapOn: false",
-    )
+    message = f"swap is active on {', '.join(areas)} and will be disabled"
+    hint = "to keep it, set kubelet.failSwapOn: false"
     return [Check("Swap", "warning", message, hint)] if areas else []
 
 

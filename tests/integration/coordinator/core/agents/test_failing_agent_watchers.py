@@ -29,6 +29,8 @@ from tests.support.kfctl.fixes import findings
 async def idle_agent(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
     """An agent that manages one file and probes one component, and is not running yet."""
     monkeypatch.setattr(conditions, "WAIT_S", 0.1)
+    monkeypatch.setattr("kubefort_agent.core.reconcile.reconciler.TICK", 0.1)
+    monkeypatch.setattr("kubefort_agent.core.link.stream.ACCEPT_S", 0.0)
     world.coordinator.records.put_cluster(CLUSTER)
     host = world.host("w-1")
     await host.enrol(await world.token("worker"))
@@ -61,7 +63,7 @@ async def test_drift_is_repaired_and_doctor_names_the_watcher(
 
     def is_reported() -> bool:
         status = world.coordinator.sessions.session("w-1").status
-        return status is not None and any(f" {kind.name} " in each.message for each in status.warnings)
+        return status is not None and any(each.parameter == kind.name for each in status.warnings)
 
     monkeypatch.setattr("kubefort.system.supervisor.FIRST_RETRY_S", 0.001)
     watcher.delay_s, watcher.interval_s, watcher.deadline_s = 0.0, 0.01, 0.2

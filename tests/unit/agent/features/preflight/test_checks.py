@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from kubefort.findings import CATALOGUE
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.document import decode, encode
 from kubefort.model.spec import Node, NodeSpec
@@ -12,7 +13,8 @@ from kubefort.model.status import Check, NodeStatus
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.features.preflight import binaries as binary_checks
-from kubefort_agent.features.preflight import disks, machine, ports, preflight, registry
+from kubefort_agent.features.preflight import disks, machine, ports, registry
+from kubefort_agent.features.preflight.registry import preflight
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries
@@ -153,7 +155,7 @@ async def test_ignored_errors_and_crashed_checks_are_warnings(host: Host, monkey
 
 
 @pytest.mark.parametrize(("address", "pods"), [("192.0.2.1", "10.244.0.0/16"), ("2001:db8::1", "fd00:1::/56")])
-async def test_all_checks_run_on_any_host_and_all_errors_come_with_a_hint(
+async def test_all_checks_run_on_any_host_and_all_errors_have_a_hint_or_fixes(
     host: Host, place: Place, address: str, pods: str
 ) -> None:
     place("/proc/net/route", "Iface\n")
@@ -162,7 +164,7 @@ async def test_all_checks_run_on_any_host_and_all_errors_come_with_a_hint(
     found = await preflight(host, NodeSpec(1, cluster, Node("n1", address, "control-plane"), "enrolled"))
     assert any(check.name == "ContainerRuntime" for check in found)
     assert {check.name.partition("-")[0] for check in found} <= set(registry.checkers())
-    assert all(check.hint for check in found if check.severity == "error")
+    assert all(bool(check.hint) != (check.name in CATALOGUE) for check in found if check.severity == "error")
     assert not [check for check in found if "cannot run this check" in check.message]
 
 

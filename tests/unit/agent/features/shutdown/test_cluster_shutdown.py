@@ -123,9 +123,7 @@ async def test_each_order_stops_one_more_group(host: Host, runtime: Runtime, bin
         await asyncio.sleep(0.01)
         for index, step in enumerate(STEPS[:-1]):
             shutdown.order(ShutDown(total_s=3600, left_s=3600, step=step))
-            await within(
-                60, until(lambda: bool(report.status().shutdown and report._published["shutdown"].done == step))
-            )
+            await within(60, until(lambda: getattr(report.status().shutdown, "done", "") == step))  # noqa: B023
             assert runtime.log == [each for group in expected[: index + 1] for each in group]
         assert (reconciler.cancelled(), managing.done()) == (True, False)
         assert POWER_OFF not in binaries.calls("systemctl")
