@@ -61,7 +61,7 @@ def _on_host(description: str, *arguments: str, destructive: bool = False) -> Fi
 _AGENT_LOG = fixes.logs("kubefort-agent", "{host}")
 _RESTART_AGENT = fixes.run("systemctl", "restart", "kubefort-agent", host="{host}")
 WATCHER_FAILED = Finding("WatcherFailed", "warning", _AGENT_LOG, _RESTART_AGENT)
-CHECK_FAILED = Finding(Reason.CHECK_FAILED, "warning", _AGENT_LOG, summary="the agent could not run its health check")
+"""Its parameter is the watcher's name."""
 UNDECLARED = Finding(Reason.UNKNOWN_FINDING, "warning", _AGENT_LOG, by_hand("use the same Kubefort version everywhere"))
 TIMED_OUT = Finding(
     Reason.UNKNOWN, "warning", shell("uptime; top"), summary="a check timed out, probably because of the load"
@@ -96,6 +96,8 @@ _DELETE_COPY = _on_host(
 )
 ETCD_OLD_DATA = Finding("EtcdOldData", "warning", _DELETE_COPY)
 ETCD_OLD_DATA_LIMIT = Finding("EtcdOldDataLimit", "warning", _DELETE_COPY)
+ETCD_DATA_WATCHER = "etcd-data"
+"""While this watcher fails, the limit may have been reached."""
 
 # Damage that the agent must leave alone.
 _EMPTY_CONTAINERD = fixes.script(

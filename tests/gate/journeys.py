@@ -75,6 +75,7 @@ JOURNEYS = (
             virtual_ip.a_planned_move_breaks_nothing,
             virtual_ip.watches_leave_a_frozen_holder,
             virtual_ip.a_former_holder_leaves_its_stopped_api_server,
+            virtual_ip.stalls_and_overload_break_no_connection,
             run_modes.a_conversion_fails_no_request,
             run_modes.every_run_mode_returns_after_a_power_loss,
         ),
@@ -83,7 +84,6 @@ JOURNEYS = (
         "disasters",
         clusters.three_hosts_with_one_coordinator,
         (
-            virtual_ip.stalls_and_overload_break_no_connection,
             crashes.an_upgrade_survives_faults_between_its_phases,
             crashes.a_conversion_survives_crashes_at_every_step,
             restores.a_snapshot_brings_back_a_lost_quorum,

@@ -47,7 +47,6 @@ class Reason(enum.StrEnum):
     TUNNEL_MTU = "TunnelMTUTooSmall"
     TUNNEL_NOT_CHECKED = "TunnelNotChecked"
     UNKNOWN = "HealthUnknown"
-    CHECK_FAILED = "HealthCheckFailed"
     RUNTIME_UNHEALTHY = "ContainerRuntimeUnhealthy"
     CONTAINERD_CONFIG = "ContainerdConfigIneffective"
     CONTAINERD_DROP_IN = "ContainerdDropIn"

@@ -9,14 +9,12 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks, rolling_reboot, services, web
 from tests.support.cluster.operator import Operator
 
-NEW_BUNDLE = "/root/bundle-new"
-
 
 def an_upgrade_fails_no_request(operator: Operator) -> None:
     old = operator.version
-    operator.first.put(bundle.ensure(CURRENT), NEW_BUNDLE)
+    operator.add_bundle(bundle.ensure(CURRENT))
     with web.no_downtime(operator, "upgrade"):
-        operator.kfctl("upgrade", "apply", CURRENT, "--yes", f"--bundle={NEW_BUNDLE}", timeout=1500)
+        operator.kfctl("upgrade", "apply", CURRENT, "--yes", timeout=1500)
     operator.version = CURRENT
     pods = operator.get("pods", "--namespace=kube-system")["items"]
     images = {container["image"] for pod in pods for container in pod["spec"]["containers"]}

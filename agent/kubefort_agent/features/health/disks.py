@@ -114,7 +114,7 @@ class DiskWatcher(HostWatcher):
 
 
 class EtcdDataWatcher(HostWatcher):
-    name, interval_s = "etcd-data", 30.0
+    name, interval_s = findings.ETCD_DATA_WATCHER, 30.0
 
     async def check(self) -> Found:
         kept = old_data({path.name: _size(path) for path in old_etcd_data.copies(self._host.path(ETCD_DATA))})

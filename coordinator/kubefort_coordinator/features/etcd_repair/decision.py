@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from kubefort.findings import ETCD_OLD_DATA_LIMIT
+from kubefort.findings import ETCD_DATA_WATCHER, ETCD_OLD_DATA_LIMIT, WATCHER_FAILED
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import CrashSignature, explain
 from kubefort.model.etcd_operation import STOP_PHASE, DefragmentEtcdArguments, RebuildEtcdArguments
@@ -102,7 +102,8 @@ async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArgum
 def _may_try(coordinator: Coordinator, host: str) -> bool:
     """Return whether the agent can act now, can keep another old data directory, and the retry interval has passed."""
     session = coordinator.sessions.session(host)
-    if session.status is not None and any(each.name == ETCD_OLD_DATA_LIMIT.id for each in session.status.warnings):
+    warnings = {(each.name, each.parameter) for each in session.status.warnings} if session.status else set()
+    if warnings & {(ETCD_OLD_DATA_LIMIT.id, ""), (WATCHER_FAILED.id, ETCD_DATA_WATCHER)}:
         return False
     connected = session.connections > 0 and not waits_for_disk(coordinator, host)
     return connected and not coordinator.hosts.is_paused(host) and _retry_due(coordinator, "rebuild-etcd", host)

@@ -103,10 +103,20 @@ async def test_member_is_rebuilt_once_data_loss_is_confirmed(cluster: Cluster) -
     assert cluster.due() == "cp2"
 
 
-@pytest.mark.parametrize(("warning", "rebuilt"), [("EtcdOldData", "cp2"), ("EtcdOldDataLimit", "")])
-async def test_automatic_rebuilds_stop_at_the_limit_of_old_copies(cluster: Cluster, warning: str, rebuilt: str) -> None:
+@pytest.mark.parametrize(
+    ("warning", "parameter", "rebuilt"),
+    [
+        ("EtcdOldData", "", "cp2"),
+        ("EtcdOldDataLimit", "", ""),
+        ("WatcherFailed", "etcd-data", ""),
+        ("WatcherFailed", "bgp", "cp2"),
+    ],
+)
+async def test_automatic_rebuilds_stop_at_the_limit_of_old_copies(
+    cluster: Cluster, warning: str, parameter: str, rebuilt: str
+) -> None:
     cluster.ended["cp2"] = LOST
-    cluster.warnings = (Check(warning, "warning", ""),)
+    cluster.warnings = (Check(warning, "warning", "", parameter=parameter),)
     assert cluster.due() == rebuilt
 
 
