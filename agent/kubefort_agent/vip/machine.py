@@ -312,11 +312,9 @@ class StateMachine:
         if self.settings.priority - priority >= SLOW_GAP:
             self.unhealthy_master_at = now
         if self._preparing is not None and source == self._preparing[0]:
-            if not self._relieving:
-                if priority and now < self._prepare_until and not self._is_unhealthy(now, priority):
-                    self.deadline = now + max(PREPARE_TIMEOUT_S, 2 * interval)
+            if not self._relieving and self._keeps_preparing(now, priority, interval):
                 return []
-            if slow:  # A takeover without forwarding would break connections, so wait while the master is alive.
+            if self._relieving and slow:  # A takeover without forwarding would break connections.
                 self.deadline = now + self.master_down_interval(now)
                 return []
         self._preparing = None
@@ -341,6 +339,14 @@ class StateMachine:
             wait = _turn_after_failed_check(own, priority + HEALTH_PENALTY, interval)
             self.deadline = min(self.deadline, now + wait + self.skew_time(now))
         return []
+
+    def _keeps_preparing(self, now: float, priority: int, interval: float) -> bool:
+        """Wait for `prepared` while the master serves. Return False if this router would no longer preempt it."""
+        if priority == 0 and not self._offered:
+            self._offered, self.deadline = True, now + PREPARE_TIMEOUT_S
+        if not self._offered and now < self._prepare_until and not self._is_unhealthy(now, priority):
+            self.deadline = now + max(PREPARE_TIMEOUT_S, 2 * interval)
+        return self._offered or priority <= self.priority(now)
 
     def _receive_as_master(self, now: float, source: bytes, priority: int, interval: float) -> list[Action]:
         own = self.priority(now)
@@ -425,7 +431,7 @@ class StateMachine:
         if not self.settings.drain or self._live_master is None or not self._master_is_alive(now):
             return self._become_master(now, reason)
         self._preparing = (self._live_master[0], reason)
-        self._prepare_until = now if self._offered else now + PREPARE_LIMIT_S
+        self._prepare_until = now + PREPARE_LIMIT_S
         self.deadline = now + max(PREPARE_TIMEOUT_S, 0.0 if self._offered else 2 * self.master_interval)
         return [Prepare(self._live_master[0])]
 

@@ -283,6 +283,21 @@ def test_preemption_waits_for_forwarding_while_the_master_is_alive(alive_s: floa
     assert now == pytest.approx(claims_at, abs=1.5 * I)
 
 
+@pytest.mark.parametrize("news", ["own server fails", "master offers"])
+def test_long_preparation_follows_what_happens_meanwhile(news: str) -> None:
+    router = machine(254, A, drain=True, preempt=True)
+    router.startup(0.0)
+    router.receive(0.3, B, 253, I)
+    assert router.timer(0.31) == [Prepare(B)]
+    if news == "master offers":
+        receive_offer(router, 0.4)
+    else:
+        router.health(0.4, False)
+    router.receive(0.6, B, 253, I)
+    assert router.timer(0.71) == ([Claim(), Send(254)] if news == "master offers" else [])
+    assert router.prepared(0.72) == []
+
+
 def test_takeover_from_a_dead_master_skips_preparation() -> None:
     router = machine(253, A, drain=True)
     router.startup(0.0)
