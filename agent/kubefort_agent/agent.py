@@ -66,7 +66,9 @@ class Agent:
             self._report.event(RESTORED_AT_START, f"{path}: was damaged, and restored from its copy", kind="Warning")
         host.event = lambda reason, message, lines: self._report.event(reason, message, diff=lines, kind="Warning")
         self._root, self._ledger, self._stop = root, Ledger(host.path(paths.LEDGER)), asyncio.Event()
-        host.source = self._source = CoordinatorClient(lambda: self._link.stub(), host.path(paths.ARTIFACTS))
+        host.source = self._source = CoordinatorClient(
+            lambda: self._link.stub(), host.path(paths.ARTIFACTS), asyncio.get_running_loop()
+        )
         scope = Scope(host, self._report, lambda: self._specs.spec, desired.probes)
         self.watchers = Watchers(WATCHERS, scope)
         self._reconciler = Reconciler(

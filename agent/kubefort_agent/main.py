@@ -93,10 +93,15 @@ async def _run(root: Path) -> int:
     from kubefort_agent.system import memory
 
     memory.limit_arenas()
+    import asyncio
+
     from kubefort_agent import desired
     from kubefort_agent.agent import Agent
     from kubefort_agent.features.preflight.registry import preflight
+    from kubefort_agent.system.loop_thread import DaemonThreads
 
+    asyncio.get_running_loop().set_default_executor(DaemonThreads())
+    sys.setswitchinterval(0.0005)  # after each system call, the reconciler waits this long for a busy watcher
     await Agent(desired.DESIRED, preflight, root).run()
     return 0
 

@@ -130,8 +130,24 @@ IMAGE_DAMAGED = Finding(
         destructive=True,
     ),
 )
-_DRAIN = fixes.kfctl("node", "drain", "{host}", when="or remove what the finding names; the agent repairs the image")
-IMAGE_DAMAGED_IN_USE = Finding("ImageDamagedInUse", "error", _DRAIN)
+_STOP_USERS = by_hand(
+    "stop the pods on {host} that use the image, or remove what the finding names; the agent repairs it"
+)
+IMAGE_DAMAGED_IN_USE = Finding("ImageDamagedInUse", "error", _STOP_USERS)
+IMAGE_NOT_CHECKED = Finding(
+    "ImageNotChecked",
+    "warning",
+    _on_host(
+        "only if its pods have failed since a power loss",
+        "ctr",
+        "-n",
+        "k8s.io",
+        "images",
+        "rm",
+        "NAMES",
+        destructive=True,
+    ),
+)
 _REMOVE_USERS = "`docker rm -f CONTAINER` or `docker rmi IMAGE` for what the finding names; the agent does the rest"
 DOCKER_IMAGE_DAMAGED = Finding("DockerImageDamaged", "error", _on_host(_REMOVE_USERS, destructive=True))
 

@@ -19,6 +19,7 @@ from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup, backup_file
 from msgspec import inspect
 
+from tests.fuzz import host_files
 from tests.fuzz.inputs import TEXTS, VALID, Inputs
 from tests.fuzz.result import Result
 from tests.support.coordinator.fakes import bundle
@@ -150,6 +151,7 @@ PARSERS = {
     "cluster.yaml": _cluster_files,
     "manifests": _manifests,
     "bundle manifest": _bundle_manifests,
+    "host files": host_files.cases,
     "backup": _backups,
     "VRRP": _vrrp,
 }

@@ -10,7 +10,6 @@ from kubefort_agent.features.bgp.session_status import BgpWatcher
 from kubefort_agent.features.healing.kubelet_state import KubeletWatcher
 from kubefort_agent.features.healing.pod_leftovers import LeftoverWatcher
 from kubefort_agent.features.healing.runtime_damage import ContainerdWatcher, DockerWatcher
-from kubefort_agent.features.healing.tokens import TokenWatcher
 from kubefort_agent.features.health.certificates import CertificateWatcher
 from kubefort_agent.features.health.disks import DiskWatcher, EtcdDataWatcher
 from kubefort_agent.features.health.etcd_metrics import EtcdMetricsWatcher
@@ -30,7 +29,6 @@ WATCHERS: tuple[type[HostWatcher], ...] = (
     ContainerdWatcher,
     DockerWatcher,
     LeftoverWatcher,
-    TokenWatcher,
     HealthWatcher,
     CertificateWatcher,
     DiskWatcher,

@@ -52,7 +52,7 @@ class _Entry(msgspec.Struct):
     @property
     def lines(self) -> list[LogLine]:
         text = self.message if isinstance(self.message, str) else bytes(self.message or b"").decode(errors="replace")
-        return [LogLine(self.time, line) for line in text.splitlines()]
+        return [LogLine(self.time, line) for line in text.rstrip("\n").split("\n") if text]
 
 
 async def read(unit: str, query: LogQuery) -> Log:

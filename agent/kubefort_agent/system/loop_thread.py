@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+MAX_THREADS = 64
 
 
 async def on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
@@ -42,9 +45,10 @@ class LoopThread:
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` in this thread. See `on_loop`."""
         if self._loop is None:
-            self._loop = asyncio.new_event_loop()
-            self._loop.set_default_executor(_DaemonThreads())
-            threading.Thread(target=_serve, args=(self._loop,), name=self._name, daemon=True).start()
+            loop = asyncio.new_event_loop()
+            loop.set_default_executor(DaemonThreads())
+            threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True).start()
+            self._loop = loop
         return await on_loop(self._loop, work)
 
     def close(self) -> None:
@@ -59,10 +63,17 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
         loop.run_forever()
 
 
-class _DaemonThreads(ThreadPoolExecutor):
-    """Starts a thread for each `asyncio.to_thread`. A pool keeps idle threads, and waits at exit for one that hangs."""
+class DaemonThreads(ThreadPoolExecutor):
+    """Starts a thread for each `asyncio.to_thread`. Calls that hang would fill a pool, and keep it from exiting."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._free = threading.Semaphore(MAX_THREADS)
 
     def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        """Raise OSError if MAX_THREADS calls are still running."""
+        if not self._free.acquire(blocking=False):
+            raise OSError(errno.EAGAIN, f"{MAX_THREADS} earlier calls have not returned")
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
@@ -71,8 +82,14 @@ class _DaemonThreads(ThreadPoolExecutor):
                 future.set_result(call(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 - the caller gets it
                 future.set_exception(error)
+            finally:
+                self._free.release()
 
-        threading.Thread(target=work, daemon=True).start()
+        try:
+            threading.Thread(target=work, daemon=True).start()
+        except RuntimeError as error:  # the host has no free process ID
+            self._free.release()
+            raise OSError(errno.EAGAIN, str(error)) from error
         return future
 
 

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
+
+from kubefort.system.mounts import table
 
 from kubefort_agent.system.runtimes.containerd_config import CRI, locations
 
 NETWORKS = ("/run/netns/cni-", "/var/run/netns/cni-")
-_ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
-def mount_points(root: Path) -> list[str]:
-    """Return the mount points of kubelet and CNI, deepest first."""
-    networks = f"{_real(root, locations(root).state)}/{CRI}/netns/"  # with netns_mounts_under_state_dir
-    prefixes = (f"{_real(root, '/var/lib/kubelet')}/", *NETWORKS, networks)
-    return sorted((point for point in _mounts(root) if point.startswith(prefixes)), key=len, reverse=True)
+def network_namespaces(root: Path) -> list[str]:
+    """Return the mount points of the sandboxes' network namespaces."""
+    in_state = f"{_real(root, locations(root).state)}/{CRI}/netns/"  # with netns_mounts_under_state_dir
+    return [point for point in _mounts(root) if point.startswith((*NETWORKS, in_state))]
 
 
 def mounted_below(root: Path, directories: tuple[str, ...]) -> list[str]:
@@ -31,8 +30,4 @@ def _real(root: Path, directory: str) -> str:
 
 def _mounts(root: Path) -> list[str]:
     """Ask the kernel. psutil prefers /etc/mtab, which can miss a volume that must not be deleted."""
-    try:
-        lines = (root / "proc/self/mounts").read_text(errors="replace").splitlines()
-    except OSError:
-        return []
-    return [_ESCAPED.sub(lambda m: chr(int(m[1], 8)), line.split()[1]) for line in lines if len(line.split()) > 1]
+    return [point for _, point in table(root / "proc/self/mounts", 2)]

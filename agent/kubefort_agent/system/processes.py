@@ -1,4 +1,7 @@
-"""Find listening ports and processes in the host's network namespace, with psutil."""
+"""Find listening ports and processes in the host's network namespace, with psutil.
+
+A pod chooses the names, arguments and number of its processes. Its cgroup excludes them before any is read.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,20 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from pathlib import Path
 
 import psutil
 from kubefort.errors import KubefortError
-from kubefort.system.files import text_or_empty
+from kubefort.kubeadm.names import PROXY
+from kubefort.system.files import text_or_empty, visible
+
+from kubefort_agent.system.kubelet.pod_logs import PODS
 
 POLL_INTERVAL_S = 0.1
 
 _other_root = threading.Lock()
+_LISTENING = re.compile(r":([0-9A-F]{4}) 0+:0000 0A ")
 _WORKLOAD = re.compile(r"pod[0-9a-f]{8}(?:[-_][0-9a-f]{4}){3}[-_][0-9a-f]{12}")
 """The cgroup of a pod that the API server created. Its UID is a UUID, whereas that of a static pod is a plain hash."""
 
@@ -39,40 +46,64 @@ def procfs(root: Path) -> Iterator[None]:
 
 
 async def listening(root: Path) -> set[int]:
-    """Return the listening TCP ports. psutil looks at each open file of each process, so this uses a thread."""
+    """Return the listening TCP ports. psutil would look at each open file of each pod for that."""
 
     def ports() -> set[int]:
-        with contextlib.suppress(OSError), procfs(root):
-            sockets = psutil.net_connections("tcp")
-            return {each.laddr.port for each in sockets if each.laddr and each.status == psutil.CONN_LISTEN}
-        return set()
+        tables = (text_or_empty(root / "proc/net" / name) for name in ("tcp", "tcp6"))
+        return {int(port, 16) for table in tables for port in _LISTENING.findall(table)}
 
     return await asyncio.to_thread(ports)
 
 
 def named(name: str, root: Path = Path("/")) -> list[int]:
-    """Return the PIDs that run the binary `name`."""
-    return [process.pid for process, words in _processes(name, root) if os.path.basename(words[0]) == name]
+    """Return the PIDs that run the binary `name`, outside all workloads except kube-proxy's DaemonSet."""
+    found = _processes(name, root, _proxy_pods(root) if name == PROXY else set())
+    return [process.pid for process, words in found if os.path.basename(words[0]) == name]
 
 
 def masters(name: str, argument: str, root: Path = Path("/")) -> list[int]:
-    """Return the PIDs that run the binary `name` with this argument, if any, excluding their worker processes.
-
-    Workloads are excluded too: a pod with `hostNetwork` can run the same command as one of Kubefort's components.
-    """
+    """Return the PIDs that run the binary `name` with this argument, if any, excluding their worker processes."""
     parents = {}
     for process, words in _processes(name, root):
         title = " ".join(words).split()  # nginx sets a single title: "nginx: master process nginx -c ..."
-        matches = (not argument or argument in title) and os.path.basename(title[0]).rstrip(":") == name
-        if matches and _workloads(root, process.pid) <= _workloads(root, "self"):
+        if (not argument or argument in title) and os.path.basename(title[0]).rstrip(":") == name:
             with contextlib.suppress(OSError), procfs(root):
                 parents[process.pid] = process.ppid()
     return [pid for pid, parent in parents.items() if parent not in parents]
 
 
-def _workloads(root: Path, pid: int | str) -> set[str]:
-    """Return the pods that contain a process. There are several if the host itself runs in a pod."""
-    return set(_WORKLOAD.findall(text_or_empty(root / f"proc/{pid}/cgroup")))
+def outside_workloads(root: Path, but: Set[str] = frozenset()) -> list[int]:
+    """Return the PIDs of the host and of its static pods, and those of the pods `but` (see `_pods_in`)."""
+    allowed = _pods_in(text_or_empty(root / "proc/self/cgroup")) | but  # the host itself may run in a pod
+    cgroups = root / "sys/fs/cgroup"
+    top = next((each for each in (cgroups, cgroups / "pids") if (each / "cgroup.procs").exists()), None)
+    if top is None:
+        return [pid for pid in _pids(root) if _pods_in(text_or_empty(root / f"proc/{pid}/cgroup")) <= allowed]
+    found: set[int] = set()
+    for directory, below, _ in os.walk(top):
+        below[:] = [name for name in below if _pods_in(name) <= allowed]
+        found.update(map(int, text_or_empty(Path(directory, "cgroup.procs")).split()))
+    return sorted(found)
+
+
+def on_host_network(root: Path) -> list[int]:
+    """Return the PIDs in the host's network namespace, including those of pods with `hostNetwork`."""
+    own = _network(f"{root}/proc/self")
+    return [pid for pid in _pids(root) if _network(f"{root}/proc/{pid}") == own]
+
+
+def _pids(root: Path) -> list[int]:
+    return sorted(int(name) for name in visible(root / "proc") if name.isdecimal())
+
+
+def _pods_in(cgroups: str) -> set[str]:
+    """Return "podUID" for each workload in the paths of cgroups."""
+    return {each.replace("_", "-") for each in _WORKLOAD.findall(cgroups)}
+
+
+def _proxy_pods(root: Path) -> set[str]:
+    """The kubelet names a pod's log directory NAMESPACE_NAME_UID."""
+    return {f"pod{each.name.rpartition('_')[2]}" for each in (root / PODS).glob(f"kube-system_{PROXY}-*")}
 
 
 def age(pid: int, root: Path = Path("/")) -> float:
@@ -101,17 +132,17 @@ def environment(pid: int, root: Path) -> dict[str, str]:
         return psutil.Process(pid).environ()
 
 
-def _processes(name: str, root: Path) -> list[tuple[psutil.Process, list[str]]]:
+def _processes(name: str, root: Path, pods: Set[str] = frozenset()) -> list[tuple[psutil.Process, list[str]]]:
     """Return the processes whose command line contains `name`. Those in other network namespaces are not Kubefort's.
 
     Only these go to psutil, which needs 0.1 ms for each process: five times as long as it takes to skip one.
     """
     found, proc = [], root / "proc"
     own = _network(f"{proc}/self")
-    with procfs(root), contextlib.suppress(IndexError):  # psutil fails on a /proc without processes
-        for pid in psutil.pids():
+    with procfs(root):
+        for pid in outside_workloads(root, pods):
             with contextlib.suppress(psutil.Error, OSError), open(f"{proc}/{pid}/cmdline", "rb", buffering=0) as file:
-                is_candidate = name.encode() in file.read() and _network(f"{proc}/{pid}") == own
+                is_candidate = _network(f"{proc}/{pid}") == own and name.encode() in file.read(4096)
                 if is_candidate and (words := (process := psutil.Process(pid)).cmdline()):
                     found.append((process, words))
     return found

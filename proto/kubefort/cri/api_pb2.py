@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kubefort/cri/api.proto\x12\nruntime.v1\"1\n\x17PodSandboxStatusRequest\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\"H\n\x18PodSandboxStatusResponse\x12,\n\x06status\x18\x01 \x01(\x0b\x32\x1c.runtime.v1.PodSandboxStatus\"H\n\x10PodSandboxStatus\x12\x34\n\x07network\x18\x05 \x01(\x0b\x32#.runtime.v1.PodSandboxNetworkStatus\"%\n\x17PodSandboxNetworkStatus\x12\n\n\x02ip\x18\x01 \x01(\t\"\x17\n\x15ListContainersRequest\"C\n\x16ListContainersResponse\x12)\n\ncontainers\x18\x01 \x03(\x0b\x32\x15.runtime.v1.Container\"\xad\x02\n\tContainer\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12)\n\x05state\x18\x06 \x01(\x0e\x32\x1a.runtime.v1.ContainerState\x12\x31\n\x06labels\x18\x08 \x03(\x0b\x32!.runtime.v1.Container.LabelsEntry\x12;\n\x0b\x61nnotations\x18\t \x03(\x0b\x32&.runtime.v1.Container.AnnotationsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x32\n\x10\x41nnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"=\n\x14StopContainerRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\x12\x0f\n\x07timeout\x18\x02 \x01(\x03\"\x17\n\x15StopContainerResponse\"E\n\x0f\x45xecSyncRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\x12\x0b\n\x03\x63md\x18\x02 \x03(\t\x12\x0f\n\x07timeout\x18\x03 \x01(\x03\"%\n\x10\x45xecSyncResponse\x12\x11\n\texit_code\x18\x03 \x01(\x05*k\n\x0e\x43ontainerState\x12\x15\n\x11\x43ONTAINER_CREATED\x10\x00\x12\x15\n\x11\x43ONTAINER_RUNNING\x10\x01\x12\x14\n\x10\x43ONTAINER_EXITED\x10\x02\x12\x15\n\x11\x43ONTAINER_UNKNOWN\x10\x03\x32\xe5\x02\n\x0eRuntimeService\x12]\n\x10PodSandboxStatus\x12#.runtime.v1.PodSandboxStatusRequest\x1a$.runtime.v1.PodSandboxStatusResponse\x12W\n\x0eListContainers\x12!.runtime.v1.ListContainersRequest\x1a\".runtime.v1.ListContainersResponse\x12T\n\rStopContainer\x12 .runtime.v1.StopContainerRequest\x1a!.runtime.v1.StopContainerResponse\x12\x45\n\x08\x45xecSync\x12\x1b.runtime.v1.ExecSyncRequest\x1a\x1c.runtime.v1.ExecSyncResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kubefort/cri/api.proto\x12\nruntime.v1\"1\n\x17PodSandboxStatusRequest\x12\x16\n\x0epod_sandbox_id\x18\x01 \x01(\t\"H\n\x18PodSandboxStatusResponse\x12,\n\x06status\x18\x01 \x01(\x0b\x32\x1c.runtime.v1.PodSandboxStatus\"H\n\x10PodSandboxStatus\x12\x34\n\x07network\x18\x05 \x01(\x0b\x32#.runtime.v1.PodSandboxNetworkStatus\"%\n\x17PodSandboxNetworkStatus\x12\n\n\x02ip\x18\x01 \x01(\t\"D\n\x15ListContainersRequest\x12+\n\x06\x66ilter\x18\x01 \x01(\x0b\x32\x1b.runtime.v1.ContainerFilter\"\x1d\n\x0f\x43ontainerFilter\x12\n\n\x02id\x18\x01 \x01(\t\"C\n\x16ListContainersResponse\x12)\n\ncontainers\x18\x01 \x03(\x0b\x32\x15.runtime.v1.Container\"\xad\x02\n\tContainer\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\x0epod_sandbox_id\x18\x02 \x01(\t\x12)\n\x05state\x18\x06 \x01(\x0e\x32\x1a.runtime.v1.ContainerState\x12\x31\n\x06labels\x18\x08 \x03(\x0b\x32!.runtime.v1.Container.LabelsEntry\x12;\n\x0b\x61nnotations\x18\t \x03(\x0b\x32&.runtime.v1.Container.AnnotationsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x32\n\x10\x41nnotationsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\".\n\x16\x43ontainerStatusRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\"F\n\x17\x43ontainerStatusResponse\x12+\n\x06status\x18\x01 \x01(\x0b\x32\x1b.runtime.v1.ContainerStatus\"4\n\x0f\x43ontainerStatus\x12\x11\n\texit_code\x18\x07 \x01(\x05\x12\x0e\n\x06reason\x18\n \x01(\t\"=\n\x14StopContainerRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\x12\x0f\n\x07timeout\x18\x02 \x01(\x03\"\x17\n\x15StopContainerResponse\"E\n\x0f\x45xecSyncRequest\x12\x14\n\x0c\x63ontainer_id\x18\x01 \x01(\t\x12\x0b\n\x03\x63md\x18\x02 \x03(\t\x12\x0f\n\x07timeout\x18\x03 \x01(\x03\"%\n\x10\x45xecSyncResponse\x12\x11\n\texit_code\x18\x03 \x01(\x05*k\n\x0e\x43ontainerState\x12\x15\n\x11\x43ONTAINER_CREATED\x10\x00\x12\x15\n\x11\x43ONTAINER_RUNNING\x10\x01\x12\x14\n\x10\x43ONTAINER_EXITED\x10\x02\x12\x15\n\x11\x43ONTAINER_UNKNOWN\x10\x03\x32\xc1\x03\n\x0eRuntimeService\x12]\n\x10PodSandboxStatus\x12#.runtime.v1.PodSandboxStatusRequest\x1a$.runtime.v1.PodSandboxStatusResponse\x12W\n\x0eListContainers\x12!.runtime.v1.ListContainersRequest\x1a\".runtime.v1.ListContainersResponse\x12Z\n\x0f\x43ontainerStatus\x12\".runtime.v1.ContainerStatusRequest\x1a#.runtime.v1.ContainerStatusResponse\x12T\n\rStopContainer\x12 .runtime.v1.StopContainerRequest\x1a!.runtime.v1.StopContainerResponse\x12\x45\n\x08\x45xecSync\x12\x1b.runtime.v1.ExecSyncRequest\x1a\x1c.runtime.v1.ExecSyncResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,8 +35,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CONTAINER_LABELSENTRY']._serialized_options = b'8\001'
   _globals['_CONTAINER_ANNOTATIONSENTRY']._loaded_options = None
   _globals['_CONTAINER_ANNOTATIONSENTRY']._serialized_options = b'8\001'
-  _globals['_CONTAINERSTATE']._serialized_start=872
-  _globals['_CONTAINERSTATE']._serialized_end=979
+  _globals['_CONTAINERSTATE']._serialized_start=1122
+  _globals['_CONTAINERSTATE']._serialized_end=1229
   _globals['_PODSANDBOXSTATUSREQUEST']._serialized_start=38
   _globals['_PODSANDBOXSTATUSREQUEST']._serialized_end=87
   _globals['_PODSANDBOXSTATUSRESPONSE']._serialized_start=89
@@ -46,23 +46,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PODSANDBOXNETWORKSTATUS']._serialized_start=237
   _globals['_PODSANDBOXNETWORKSTATUS']._serialized_end=274
   _globals['_LISTCONTAINERSREQUEST']._serialized_start=276
-  _globals['_LISTCONTAINERSREQUEST']._serialized_end=299
-  _globals['_LISTCONTAINERSRESPONSE']._serialized_start=301
-  _globals['_LISTCONTAINERSRESPONSE']._serialized_end=368
-  _globals['_CONTAINER']._serialized_start=371
-  _globals['_CONTAINER']._serialized_end=672
-  _globals['_CONTAINER_LABELSENTRY']._serialized_start=575
-  _globals['_CONTAINER_LABELSENTRY']._serialized_end=620
-  _globals['_CONTAINER_ANNOTATIONSENTRY']._serialized_start=622
-  _globals['_CONTAINER_ANNOTATIONSENTRY']._serialized_end=672
-  _globals['_STOPCONTAINERREQUEST']._serialized_start=674
-  _globals['_STOPCONTAINERREQUEST']._serialized_end=735
-  _globals['_STOPCONTAINERRESPONSE']._serialized_start=737
-  _globals['_STOPCONTAINERRESPONSE']._serialized_end=760
-  _globals['_EXECSYNCREQUEST']._serialized_start=762
-  _globals['_EXECSYNCREQUEST']._serialized_end=831
-  _globals['_EXECSYNCRESPONSE']._serialized_start=833
-  _globals['_EXECSYNCRESPONSE']._serialized_end=870
-  _globals['_RUNTIMESERVICE']._serialized_start=982
-  _globals['_RUNTIMESERVICE']._serialized_end=1339
+  _globals['_LISTCONTAINERSREQUEST']._serialized_end=344
+  _globals['_CONTAINERFILTER']._serialized_start=346
+  _globals['_CONTAINERFILTER']._serialized_end=375
+  _globals['_LISTCONTAINERSRESPONSE']._serialized_start=377
+  _globals['_LISTCONTAINERSRESPONSE']._serialized_end=444
+  _globals['_CONTAINER']._serialized_start=447
+  _globals['_CONTAINER']._serialized_end=748
+  _globals['_CONTAINER_LABELSENTRY']._serialized_start=651
+  _globals['_CONTAINER_LABELSENTRY']._serialized_end=696
+  _globals['_CONTAINER_ANNOTATIONSENTRY']._serialized_start=698
+  _globals['_CONTAINER_ANNOTATIONSENTRY']._serialized_end=748
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_start=750
+  _globals['_CONTAINERSTATUSREQUEST']._serialized_end=796
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_start=798
+  _globals['_CONTAINERSTATUSRESPONSE']._serialized_end=868
+  _globals['_CONTAINERSTATUS']._serialized_start=870
+  _globals['_CONTAINERSTATUS']._serialized_end=922
+  _globals['_STOPCONTAINERREQUEST']._serialized_start=924
+  _globals['_STOPCONTAINERREQUEST']._serialized_end=985
+  _globals['_STOPCONTAINERRESPONSE']._serialized_start=987
+  _globals['_STOPCONTAINERRESPONSE']._serialized_end=1010
+  _globals['_EXECSYNCREQUEST']._serialized_start=1012
+  _globals['_EXECSYNCREQUEST']._serialized_end=1081
+  _globals['_EXECSYNCRESPONSE']._serialized_start=1083
+  _globals['_EXECSYNCRESPONSE']._serialized_end=1120
+  _globals['_RUNTIMESERVICE']._serialized_start=1232
+  _globals['_RUNTIMESERVICE']._serialized_end=1681
 # @@protoc_insertion_point(module_scope)

@@ -355,9 +355,17 @@ def rejects_checkpoint(errors: Sequence[str], path: str) -> bool:
 
 
 def _messages(lines: Iterable[str]) -> list[str]:
-    return [line.partition(',"stacktrace"')[0].rstrip() for line in lines if not _TRACE.match(line)]
+    own = (line[:_LONGEST] for line in lines if not _ABOUT_A_WORKLOAD.search(line))
+    return [line.partition(',"stacktrace"')[0].rstrip() for line in own if not _TRACE.match(line)]
 
 
+_LONGEST = 4096
+_ABOUT_A_WORKLOAD = re.compile(
+    r'[ "](pod|podUID|podName|containerName|containerID|image|URI|event|key|object)(":|=)["{]|\bpodName:'
+    r'|^time="[^"]*" level=\w+ msg="\w*(Image|Container|Sandbox|Exec)'
+    r'|^\{"level":"(debug|info|warn)".*/registry/'
+)
+"""Such a line of a component, containerd or etcd can quote whatever a tenant has written, so it explains no crash."""
 _TRACE = re.compile(
     r"\s*$|\t|goroutine \d|created by |\[signal |[\w./*()\[\]%-]+\(.*\)$|exit status \d|runtime stack:|\w+ +0x\w+$"
 )

@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-_OCTAL = re.compile(r"\\([0-7]{3})")
+_OCTAL = re.compile(rb"\\(?!000)([0-3][0-7]{2})")
+_FIELD = re.compile(rb"[^ \t\n\0]+")
 _HEXADECIMAL = re.compile(r"\\x([0-9a-f]{2})")
+
+
+def table(file: Path, width: int) -> Iterator[list[str]]:
+    """Yield the first `width` fields of each row of a mount table, padded with "". A missing file has no rows.
+
+    The kernel escapes only space, tab, newline and backslash, so a pod's subPath can put any other byte into a field.
+    Raises OSError.
+    """
+    with contextlib.suppress(FileNotFoundError), file.open("rb") as lines:
+        for line in lines:
+            if (fields := _FIELD.findall(line)[:width]) and not fields[0].startswith(b"#"):
+                row = [os.fsdecode(_OCTAL.sub(lambda m: bytes([int(m[1], 8)]), each)) for each in fields]
+                yield row + [""] * (width - len(row))
 
 
 class Mounts:
@@ -16,21 +32,13 @@ class Mounts:
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = os.path.realpath(root)
         self._mounted: dict[str, tuple[str, str]] = {}  # mount point → device, and the directory of it that is mounted
-        for fields in self._table("proc/self/mountinfo"):
+        for fields in table(root / "proc/self/mountinfo", 5):
             self._mounted[fields[4]] = (fields[2], fields[3])
-        entries = [(*fields, "", "", "") for fields in self._table("etc/fstab")]
+        entries = table(root / "etc/fstab", 4)
         listed = [each[1] for each in entries if each[1].startswith("/") and each[2] != "swap" and _is_auto(each[3])]
         units = (each.stem for each in root.glob("etc/systemd/system/*.*s/*.mount"))  # NAME.wants and NAME.requires
         enabled = (_HEXADECIMAL.sub(lambda m: chr(int(m[1], 16)), f"/{each}".replace("-", "/")) for each in units)
         self._configured = (*listed, *enabled)
-
-    def _table(self, file: str) -> list[list[str]]:
-        try:
-            lines = Path(self._root, file).read_text(errors="surrogateescape").splitlines()
-        except OSError:
-            return []
-        rows = (line.split() for line in lines if line.strip() and not line.lstrip().startswith("#"))
-        return [[_OCTAL.sub(lambda m: chr(int(m[1], 8)), each) for each in row] for row in rows]
 
     def resolve(self, path: str) -> str:
         """Return the path without symbolic links. Neither the path nor a link's target has to exist."""

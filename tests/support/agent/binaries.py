@@ -72,7 +72,9 @@ CTR = """
 file = state / 'images.json'
 images = json.loads(file.read_text()) if file.exists() else {}
 words = argv[2:]
-if words[:2] == ['images', 'ls']:
+if words[:3] == ['images', 'ls', '--quiet']:
+    print(*images)
+elif words[:2] == ['images', 'ls']:
     print('REF TYPE DIGEST SIZE PLATFORMS LABELS')
     for ref, labels in images.items():
         print(f"{ref} application/vnd.oci sha256:0 1.0 MiB linux/amd64 {','.join(labels) or '-'}")
@@ -82,5 +84,6 @@ elif words[:2] == ['images', 'label']:
     images[words[2]] += words[3:]
 elif words[:2] == ['images', 'rm']:
     images.pop(words[-1])
-file.write_text(json.dumps(images))
+if words[1:2] != ['ls']:
+    file.write_text(json.dumps(images))
 """

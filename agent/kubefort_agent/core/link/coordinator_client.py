@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.spec import Artifact
@@ -37,12 +37,26 @@ class CoordinatorClient(CoordinatorSource):
     Args:
         stub: Returns the service stub while connected, otherwise None.
         directory: Where artifacts are stored, named by SHA-256.
+        loop: The event loop of the stream, if other threads use this client.
     """
 
-    def __init__(self, stub: Callable[[], FleetServiceAsyncStub | None], directory: Path) -> None:
+    def __init__(
+        self,
+        stub: Callable[[], FleetServiceAsyncStub | None],
+        directory: Path,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
         self._stub, self._directory = stub, directory
-        self.loop = asyncio.get_running_loop()
+        self._loop = loop
         self._fetching: dict[str, asyncio.Lock] = {}
+
+    @property
+    def is_connected(self) -> bool:
+        return self._stub() is not None
+
+    async def beside_stream(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await `work` on the event loop of the stream, from any thread."""
+        return await (on_loop(self._loop, work) if self._loop else work)
 
     def _service(self, what: str) -> FleetServiceAsyncStub:
         stub = self._stub()
@@ -79,7 +93,7 @@ class CoordinatorClient(CoordinatorSource):
             _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")
 
     async def artifact(self, artifact: Artifact) -> Path:
-        return await on_loop(self.loop, self._artifact(artifact))  # watchers call this from their threads
+        return await self.beside_stream(self._artifact(artifact))  # watchers call this from their threads
 
     async def _artifact(self, artifact: Artifact) -> Path:
         target = self._directory / artifact.sha256

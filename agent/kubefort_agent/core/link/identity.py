@@ -22,7 +22,6 @@ from kubefort.system.retry import backoff
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.system.fingerprint import fingerprint
-from kubefort_agent.system.loop_thread import on_loop
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2 import Trust
@@ -80,9 +79,11 @@ class IdentityWatcher(HostWatcher):
         directory, source = self._host.path(paths.IDENTITY), self._host.source
         assert isinstance(source, CoordinatorClient)
         if (directory / PENDING).exists():
-            await on_loop(source.loop, _finish_interrupted_change(directory))
-        if lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
-            await on_loop(source.loop, renew(directory, source))
+            await source.beside_stream(_finish_interrupted_change(directory))
+        is_connected = source.is_connected
+        self.interval_s = IdentityWatcher.interval_s if is_connected else 2.0
+        if is_connected and lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
+            await source.beside_stream(renew(directory, source))
 
 
 async def _finish_interrupted_change(directory: Path) -> None:

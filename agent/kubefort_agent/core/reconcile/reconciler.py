@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.reasons import CHANGE_APPLIED, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
+from kubefort.model.reasons import CHANGE_APPLIED, DATA_MISSING, DRIFT_REPAIRED, RECONCILE_FAILED, RESTORED_AT_START
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check, Pending
 from kubefort.system import log
@@ -182,7 +182,7 @@ class Reconciler:
         if is_paused(spec):
             return waiting if missing else await observe(self._host, await self._resources(spec), self._ledger)
         if spec.stage == "absent":
-            return await self._reset(spec)
+            return waiting if missing and missing.reason != DATA_MISSING else await self._reset(spec)
         if spec.stage == "enrolled":
             return await self._check(spec)
         self._checked = None

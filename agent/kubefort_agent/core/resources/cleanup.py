@@ -15,7 +15,7 @@ from kubefort.system.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.resources import old_etcd_data
-from kubefort_agent.system.mounts import mount_points, mounted_below
+from kubefort_agent.system.mounts import mounted_below, network_namespaces
 from kubefort_agent.system.network import firewall, loopback_delay, proxy_rules, tunnel
 from kubefort_agent.system.network.pod_networks import CNI_CONFIGURATIONS
 
@@ -78,9 +78,10 @@ async def stop(host: Host) -> None:
         await host.containerd.remove_containers()
     # containerd does not list a container that runc was still creating.
     await host.systemd.kill(POD_SLICE)
-    for point in mount_points(host.root):  # stacked mounts are listed once for each mount
+    networks = network_namespaces(host.root)
+    for point in (*mounted_below(host.root, ("/var/lib/kubelet",)), *networks):  # a stacked mount is listed repeatedly
         await run("umount", "--lazy", point, check=False)
-        if "/netns/" in point:
+        if point in networks:
             with contextlib.suppress(OSError):
                 host.path(point).unlink()
 
@@ -132,11 +133,9 @@ async def wipe(host: Host, directories: tuple[str, ...]) -> None:
         path = host.path(directory)
         if directory in SHARED and _has_files(path):
             _move_contents(path)
-        if path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink()):
-            for inner in path.iterdir():
-                shutil.rmtree(inner) if inner.is_dir() and not inner.is_symlink() else inner.unlink()
-        elif path.exists():
-            shutil.rmtree(path)
+        stays = path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink())
+        # A pod's volume can be too large for the event loop, and too deep for shutil.
+        await run("/bin/rm", "-rf", "--", *map(str, path.iterdir() if stays else (path,)), timeout=3600)
     for device in DEVICES:
         if host.path(f"/sys/class/net/{device}").exists():
             await host.routes.remove_link(device)

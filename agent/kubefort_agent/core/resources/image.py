@@ -57,7 +57,7 @@ class Image(Resource):
         if pinned is None:
             return (f"image {self.artifact.ref}: is missing",)
         problem = ""
-        if await host.containerd.damaged(self.artifact.ref, host.root):
+        if pinned and await host.containerd.damaged(self.artifact.ref, host.root):
             problem = "its content on disk is corrupt"
         elif not pinned:
             problem = "its import was interrupted, or it is not pinned against garbage collection"

@@ -24,7 +24,7 @@ class KubeletFiles(Resource):
     """Removes a checkpoint of another policy than the configured one ("" if none is), before the kubelet exits over it.
 
     A policy that was configured once has the default value afterwards, so that the change can be reverted. Otherwise
-    the checkpoint is kept, because the owner may set the policy in /etc/default/kubelet. KubeletWatch handles damage.
+    the checkpoint is kept, because the owner may set the policy in /etc/default/kubelet. KubeletWatcher handles damage.
     """
 
     cpu_policy: str = ""

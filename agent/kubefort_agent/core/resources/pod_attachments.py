@@ -161,10 +161,17 @@ def _with_host_ports(host: Host) -> list[Attachment]:
     return [each for each in _pods(host) if each.port_mappings and each.namespace != connectivity.NAMESPACE]
 
 
+def _maps_ports(pod: Attachment, version: int) -> bool:
+    """The plugin writes no rule for a port whose hostIP is of another IP family."""
+    hosts = (each.get("HostIP") or each.get("hostIP") for each in pod.port_mappings)
+    has_address = any(each.version == version for each in pod.addresses)
+    return has_address and any(not each or (":" in each) == (version == 6) for each in hosts)
+
+
 async def _without_rules(host: Host, pods: Sequence[Attachment]) -> list[Attachment]:
     lacking: dict[str, Attachment] = {}
     for binary, version in (("iptables", 4), ("ip6tables", 6)):
-        if some := [pod for pod in pods if any(each.version == version for each in pod.addresses)]:
+        if some := [pod for pod in pods if _maps_ports(pod, version)]:
             jumps, rules = [
                 (await run(binary, "-w", "-t", "nat", "-S", chain, check=False, timeout=30)).stdout
                 for chain in ("PREROUTING", _HOST_PORTS)

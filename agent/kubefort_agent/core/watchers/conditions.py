@@ -19,8 +19,8 @@ from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.system.loop_thread import SharedEvent
 
 HEALTHY_INTERVAL_S = 10.0
-WAIT_S = 10.0
-"""The longest that a reconcile pass waits for the probes."""
+WAIT_S = 20.0
+"""The longest that a reconcile pass waits for the probes: those under way and the new ones may both time out."""
 
 
 class ConditionWatcher(HostWatcher):
@@ -55,7 +55,7 @@ class ConditionWatcher(HostWatcher):
     async def check(self) -> None:
         spec, probes = expected = self._expected
         conditions = await self._prober.check(probes)
-        if spec is not None:
+        if spec is not None and expected is self._expected:
             conditions = await self._termination_logs.add(spec, conditions)
         with self._lock:
             if expected is self._expected:

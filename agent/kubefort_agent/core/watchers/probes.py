@@ -8,7 +8,6 @@ import http.client
 import os
 import ssl
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -20,6 +19,7 @@ from kubefort.system.paths import ETCD_DATA
 
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.grace import GracePeriods
+from kubefort_agent.system.loop_thread import DaemonThreads
 
 TIMEOUT = 3.0
 """Seconds for one attempt. One that times out is repeated, unless the component has failed before."""
@@ -30,12 +30,12 @@ MAX_METRICS_BYTES = 8 * 2**20
 
 
 class Prober:
-    """Runs probes in a thread pool and returns one condition per component."""
+    """Runs probes in threads and returns one condition per component."""
 
-    def __init__(self, root: Path = Path("/"), threads: int = 4, grace: GracePeriods | None = None) -> None:
+    def __init__(self, root: Path = Path("/"), grace: GracePeriods | None = None) -> None:
         self._root, self._grace = root, grace or GracePeriods(root)
         self._connections: dict[str, http.client.HTTPConnection] = {}
-        self._threads = ThreadPoolExecutor(threads, thread_name_prefix="probe")
+        self._threads = DaemonThreads()
 
     async def check(self, probes: Iterable[Probe]) -> tuple[Condition, ...]:
         loop = asyncio.get_running_loop()
@@ -110,7 +110,6 @@ class Prober:
         return self._root / str(path).lstrip("/")
 
     def close(self) -> None:
-        self._threads.shutdown(wait=False, cancel_futures=True)
         for connection in self._connections.values():
             with contextlib.suppress(OSError):
                 connection.close()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kubefort.model import vip_services
 from kubefort.model.vip import SOCKET_PATH, VipRequest
+from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.system import boot
@@ -38,7 +39,11 @@ class ShutdownWatcher(HostWatcher):
             self._listener = None
 
     async def _leave_at_shutdown(self) -> None:
-        await boot.wait_for_shutdown()
+        try:
+            await boot.wait_for_shutdown()
+        except CommandFailed:  # the host has no D-Bus, of which preflight warns
+            await asyncio.sleep(HOLD_S)
+            return
         await client.leave_services(self.run_dir / vip_services.SOCKET_PATH.name, HOLD_S)
         if (spec := self._spec()) is not None and spec.vips and not spec.runs_vrrp:
             await client.ask(VipRequest(command="move", hold_s=HOLD_S), self.run_dir / SOCKET_PATH.name)

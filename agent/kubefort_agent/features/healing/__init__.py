@@ -1,1 +1,1 @@
-"""Repair what a power loss or a wrong clock has damaged (docs/concepts/damaged-files.md)."""
+"""Repair what a power loss has damaged (docs/concepts/damaged-files.md)."""

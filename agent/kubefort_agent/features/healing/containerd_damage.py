@@ -14,7 +14,6 @@ from pathlib import Path
 
 from kubefort import findings
 from kubefort.errors import KubefortError
-from kubefort.model import reasons
 from kubefort.model.crash_signatures import blames_the_host, errors
 from kubefort.model.status import Check
 from kubefort.model.text import quoted
@@ -33,8 +32,6 @@ from kubefort_agent.system.runtimes.containerd_store import SNAPSHOTTERS, TASKS,
 
 USERS = STATE / "units/containerd-namespaces"
 """Has a file for each namespace of another user, because a damaged database no longer tells."""
-IMPORTED = STATE / "units/containerd-imported"
-"""Has `Store.oldest_image`, and then a line for each image that cannot be fetched again."""
 DOCKER_NAMESPACE = "moby"
 _BY_HAND = f"{NAMESPACE} without the kubelet"
 """Stands for the user of `nerdctl --namespace k8s.io run`."""
@@ -178,16 +175,3 @@ def remember_users(host: Host, store: Store) -> None:
         files.write(host.path(USERS) / name, b"")
     for name in known - users:
         files.remove(host.path(USERS) / name)
-
-
-def remember_imported(host: Host, store: Store) -> None:
-    """Record the images that were imported by hand, and name them in an event once the database has lost them."""
-    file, imported = host.path(IMPORTED), store.imported_by_hand()
-    before = file.read_text(errors="replace").split() if file.exists() else []
-    if before[:1] != [store.oldest_image] and (lost := [each for each in before[1:] if each not in store.images]):
-        message = f"containerd no longer has images that no registry has; import them again: {', '.join(lost[:10])}"
-        host.event(reasons.IMAGES_LOST, message, tuple(lost))
-    if not imported:
-        files.remove(file)
-    elif before != [store.oldest_image, *imported]:
-        files.write(file, "\n".join([store.oldest_image, *imported]))

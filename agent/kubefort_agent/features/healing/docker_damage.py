@@ -154,7 +154,7 @@ async def inspect_images(host: Host, comparer: Comparer, refs: list[str]) -> Dam
         for layer, member in image.layers.items():
             problem, directory = _invalid_record(root, image, layer)
             if directory and not problem and not await comparer.is_known_intact(directory / "diff"):
-                problem = await comparer.difference(directory / "diff", image.archive, member) or ""
+                problem = await comparer.difference(directory / "diff", image.archive, member=member) or ""
             if problem:
                 affected = tuple(each for each in loaded if layer in each.layers)
                 evidence = f"Docker's image {image.name} is damaged ({problem[:200]})"

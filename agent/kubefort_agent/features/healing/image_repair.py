@@ -6,25 +6,30 @@
     unpacked files ◀───────────────────────────────────────────────────────────┘
       └──differ──▶ does nothing run from the layer? ──yes──▶ remove its snapshots, unpack, sync
 
-No step removes an image, so its name and its digest stay the same.
+No step removes an image, so its name and its digest stay the same. Whoever may create a pod chooses an image, so
+what one image says about itself is no evidence about another.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
+import itertools
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from kubefort import findings
 from kubefort.errors import KubefortError, Refused
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
-from kubefort.model.status import Check
+from kubefort.model.status import Check, Severity
 from kubefort.model.text import abridged, quoted
+from kubefort.system.retry import within
 
 from kubefort_agent.features.healing.layers import Comparer, chain_ids
 from kubefort_agent.features.healing.rebuildable import Rebuildable
@@ -35,6 +40,8 @@ from kubefort_agent.system.runtimes.containerd_store import Snapshot, Store
 
 MAX_DOCUMENT_BYTES = 4 << 20
 """containerd's limit for a manifest."""
+MAX_DOCUMENTS, MAX_LAYERS, MAX_SECONDS = 64, 500, 600.0
+"""What the verification of one image may read and take. overlayfs cannot mount more layers."""
 REMOVAL_ATTEMPTS, REMOVAL_PAUSE_S = 20, 0.15
 """The kubelet retries each failed sandbox every second, and each attempt briefly uses the damaged layer."""
 
@@ -46,16 +53,22 @@ class InUse(Refused):
     """A container or a snapshot keeps a damaged layer from being replaced."""
 
 
+class NotChecked(KubefortError):
+    """An image exceeds the limits, or has a format that the agent cannot verify."""
+
+
 @dataclass
 class Content:
     """An image's content for this host.
 
     Attributes:
         layers: The key of each layer's snapshot → the digest of its blob, lowest first.
+        diff_ids: The same keys → the digest that the uncompressed blob must have.
         invalid: The digests of the index, manifest or configuration if it is missing or damaged.
     """
 
     layers: dict[str, str] = field(default_factory=dict)
+    diff_ids: dict[str, str] = field(default_factory=dict)
     invalid: list[str] = field(default_factory=list)
 
 
@@ -69,7 +82,7 @@ class ImageRepair:
 
     async def has_lost_data(self, store: Store, image: str) -> bool:
         """Return whether an image shows signs of damage, without reading the archives of its layers."""
-        content = self._content(store, image)
+        content = content_of(self._host, store, image)
         for snapshot in filter(None, map(store.snapshots.get, content.layers)):
             if await self._comparer.has_lost_data(snapshot.directory, snapshot.size):
                 return True
@@ -81,30 +94,30 @@ class ImageRepair:
         Raises KubefortError or OSError if the image could not be verified.
         """
         archives = {store.images.get(full_reference(each.ref), ""): each for each in bundled if each.kind == "image"}
-        name = _name(store, image)
-        layer, problem = await self._first_damage(store, image)
-        if not problem:
+        layer, problem = await within(MAX_SECONDS, self._first_damage(store, image))
+        if not problem or image not in (await self._reread()).images.values():  # the kubelet may have removed it
             return None
-        evidence = f"image {name} is damaged ({quoted('its content', problem[:200])})"
+        severity: Severity = "error" if image in archives else "warning"  # any other concerns only its own pods
+        evidence = f"image {name_of(store, image)} is damaged ({quoted('its content', problem[:200])})"
         try:
             if not layer:
                 await self._fetch(store, image, archives, evidence)
                 store = await self._reread()
-                layer, remaining = await self._first_damage(store, image)
+                layer, remaining = await self._first_damage(store, image, after_repair=True)
                 if remaining and not layer:
                     raise Refused(f"after it was fetched again, {remaining}")
             if layer:
-                await self._unpack_again(store, layer, archives, evidence)
-                if (await self._first_damage(await self._reread(), image))[1]:
+                await self._unpack_again(store, image, layer, archives, evidence)
+                if (await self._first_damage(await self._reread(), image, after_repair=True))[1]:
                     raise Refused("it is still damaged after it was unpacked again")
                 self._unpacked_again.remove(layer)
         except InUse as error:
-            return findings.IMAGE_DAMAGED_IN_USE.check(f"{evidence}, and {error.message}")
+            return findings.IMAGE_DAMAGED_IN_USE.check(f"{evidence}, and {error.message}", severity=severity)
         except KubefortError as error:
             names = " ".join(each for each, digest in store.images.items() if digest == image)
             why = quoted("last error", abridged(error.message, 400))
             return findings.IMAGE_DAMAGED.check(
-                f"{evidence}, and cannot be fetched or unpacked again: {why}; its names are {names}"
+                f"{evidence}, and cannot be fetched or unpacked again: {why}; its names are {names}", severity=severity
             )
         self.count += 1
         self._host.event(reasons.IMAGE_REPAIRED, f"{evidence}; {'unpacked' if layer else 'fetched'} it again", ())
@@ -115,11 +128,12 @@ class ImageRepair:
         await asyncio.to_thread(lambda: store.snapshots)
         return store
 
-    async def _first_damage(self, store: Store, image: str) -> tuple[str, str]:
+    async def _first_damage(self, store: Store, image: str, *, after_repair: bool = False) -> tuple[str, str]:
         """Return the key of the lowest damaged snapshot ("" if a blob is the trouble) and the problem, if any."""
-        content = self._content(store, image)
+        content = content_of(self._host, store, image)
         if content.invalid:
             return "", f"blob {content.invalid[0]} is missing or invalid"
+        is_complete = True
         for key, digest in content.layers.items():
             snapshot, blob = store.snapshots.get(key), self._host.path(store.blob(digest))
             if snapshot and await self._comparer.is_known_intact(snapshot.directory):
@@ -129,34 +143,20 @@ class ImageRepair:
                 return "", f"blob {digest} is missing or invalid"
             if snapshot is None:  # containerd unpacks it for the next container
                 continue
-            problem = await self._comparer.difference(snapshot.directory, blob) if is_valid else None
-            if problem is None and await self._comparer.has_lost_data(snapshot.directory, snapshot.size):
+            files, diff_id = snapshot.directory, content.diff_ids[key]
+            problem = await self._comparer.difference(files, blob, diff_id=diff_id) if is_valid else None
+            is_complete &= problem is not None or not is_valid
+            if problem is None and await self._comparer.has_lost_data(files, snapshot.size, certainly=is_valid):
                 problem = "an executable is empty or holds zeros"
             if problem and snapshot == (await self._reread()).snapshots.get(key):  # not removed meanwhile
                 return key if is_valid else "", problem
+        if not is_complete and not after_repair:
+            raise NotChecked("a layer cannot be compared with its archive")
         return "", ""
-
-    def _content(self, store: Store, digest: str) -> Content:
-        blob = self._host.path(store.blob(digest))
-        if not _is_valid(blob, digest):
-            return Content(invalid=[digest])
-        document = _document(blob)
-        if "manifests" in document:  # containerd fetches the configuration only for the host's platform
-            held = bolt.at(store.records, NAMESPACE, "content", "blob")
-            found = [self._content(store, each["digest"]) for each in document["manifests"] if each["digest"] in held]
-            unpacked = [each for each in found if store.snapshots.keys() & each.layers.keys()]
-            return next(iter(unpacked or [each for each in found if held.keys() & each.invalid]), Content())
-        if "layers" not in document:
-            return Content()
-        config = document["config"]["digest"]
-        if not _is_valid(self._host.path(store.blob(config)), config):
-            return Content(invalid=[config])
-        keys = chain_ids(_document(self._host.path(store.blob(config))).get("rootfs", {}).get("diff_ids", ()))
-        return Content({key: each["digest"] for key, each in zip(keys, document["layers"], strict=False)})
 
     async def _fetch(self, store: Store, image: str, archives: Mapping[str, Artifact], evidence: str) -> None:
         """Replace an image's missing or invalid blobs, if it has any, once their source has answered."""
-        host, content = self._host, self._content(store, image)
+        host, content = self._host, content_of(self._host, store, image)
         digests = content.invalid + [
             each
             for each in dict.fromkeys(content.layers.values())
@@ -167,7 +167,7 @@ class ImageRepair:
         for namespace in store.records.keys() - {NAMESPACE}:
             if bolt.at(store.records, namespace, "content", "blob").keys() & digests:
                 raise Refused(f"the namespace {namespace} has the same blob")
-        reference = f"{re.sub(r'(:[^/@]*)?(@.*)?$', '', _name(store, image), count=1)}@{image}"
+        reference = f"{re.sub(r'(:[^/@]*)?(@.*)?$', '', name_of(store, image), count=1)}@{image}"
         archive = await host.source.artifact(archives[image]) if image in archives else None
         if archive is None:
             await host.containerd.check_fetch(reference)
@@ -177,13 +177,17 @@ class ImageRepair:
         await (host.containerd.load(archive, archives[image].ref) if archive else host.containerd.fetch(reference))
         await blobs.recovered(host)
 
-    async def _unpack_again(self, store: Store, layer: str, archives: Mapping[str, Artifact], evidence: str) -> None:
+    async def _unpack_again(
+        self, store: Store, image: str, layer: str, archives: Mapping[str, Artifact], evidence: str
+    ) -> None:
         """Replace a layer and all that is built on it. containerd unpacks only layers that have no snapshot."""
         if layer in self._unpacked_again:
             raise Refused("unpacking it again has not helped")
-        images = [each for each in dict.fromkeys(store.images.values()) if layer in self._content(store, each).layers]
-        for image in images:
-            await self._fetch(store, image, archives, evidence)
+        others: list[str] = []
+        for other in {*store.images.values()} - {image}:
+            with contextlib.suppress(NotChecked):
+                others += [other] if layer in content_of(self._host, store, other).layers else []
+        await self._fetch(store, image, archives, evidence)
         for remaining in reversed(range(REMOVAL_ATTEMPTS)):
             try:
                 await self._remove(layer, store.snapshots[layer])
@@ -193,29 +197,71 @@ class ImageRepair:
                     raise
                 await asyncio.sleep(REMOVAL_PAUSE_S)
         self._unpacked_again.add(layer)
-        await self._host.containerd.unpack(images)
+        for other in others:
+            with contextlib.suppress(KubefortError):  # its own verification fetches what it lacks
+                await self._host.containerd.unpack([other])
+        await self._host.containerd.unpack([image])
 
     async def _remove(self, layer: str, damaged: Snapshot | None) -> None:
         """Remove the damaged snapshot and its descendants. Raises InUse."""
         store = await self._reread()
         keys = _built_on(store, layer) if store.snapshots.get(layer) == damaged else []
+        _check_unused(store, {*keys}, store.running())
         for key in keys:
-            _check_unused(store, keys)
+            _check_unused(store, {key}, [key] if store.is_running(key) else [])  # a container's snapshot has its ID
             await self._host.containerd.remove_snapshot(key)
         if (await self._reread()).snapshots.get(layer) == damaged:
             raise InUse("a new container uses its files")
 
 
+def content_of(host: Host, store: Store, image: str) -> Content:
+    """Read an image's index, manifest and configuration. Raises NotChecked or OSError."""
+    held, reads = bolt.at(store.records, NAMESPACE, "content", "blob"), itertools.count(1)
+
+    def read(digest: str) -> Any:
+        blob = host.path(store.blob(digest))
+        if next(reads) > MAX_DOCUMENTS or (blob.exists() and blob.stat().st_size > MAX_DOCUMENT_BYTES):
+            raise NotChecked("its manifests are too many or too large")
+        return json.loads(blob.read_bytes()) or {} if _is_valid(blob, digest) else None
+
+    def content(digest: str) -> Content:
+        if (document := read(digest)) is None:
+            return Content(invalid=[digest])
+        if "manifests" in document:  # containerd fetches the configuration only for the host's platform
+            found = [content(each["digest"]) for each in document["manifests"] if each["digest"] in held]
+            unpacked = [each for each in found if store.snapshots.keys() & each.layers.keys()]
+            return next(iter(unpacked or [each for each in found if held.keys() & each.invalid]), Content())
+        if "layers" not in document:
+            return Content()
+        if (config := read(document["config"]["digest"])) is None:
+            return Content(invalid=[document["config"]["digest"]])
+        diff_ids, blobs = (
+            config.get("rootfs", {}).get("diff_ids") or (),
+            [each["digest"] for each in document["layers"]],
+        )
+        if len(diff_ids) > MAX_LAYERS or not all(map(store.blob, (*diff_ids, *blobs))):
+            raise NotChecked("it has too many layers")
+        keys = chain_ids(diff_ids)
+        return Content(dict(zip(keys, blobs, strict=False)), dict(zip(keys, diff_ids, strict=True)))
+
+    try:
+        return content(image)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise NotChecked("its manifest or configuration has an unexpected form") from error
+
+
 def _built_on(store: Store, layer: str) -> list[str]:
     """Return the keys of a snapshot and its descendants, each before its parent."""
     keys = [layer] if layer in store.snapshots else []
+    children: dict[str, list[str]] = {}
+    for key, each in store.snapshots.items():
+        children.setdefault(each.parent if each else "", []).append(key)
     for key in keys:
-        keys += [child for child, each in store.snapshots.items() if each and each.parent == key]
+        keys += children.get(key, ())
     return keys[::-1]
 
 
-def _check_unused(store: Store, keys: list[str]) -> None:
-    running = store.running()
+def _check_unused(store: Store, keys: set[str], running: Collection[str]) -> None:
     for container in (each for each in store.containers if each.snapshot in keys):
         if not container.kind:
             raise InUse(f"the container {container.id}, which is not the kubelet's, uses its files")
@@ -226,15 +272,10 @@ def _check_unused(store: Store, keys: list[str]) -> None:
             raise InUse(f"the snapshot {key}, which is not the kubelet's, uses its files")
 
 
-def _name(store: Store, image: str) -> str:
+def name_of(store: Store, image: str) -> str:
     """Return the most readable name of an image: with a tag, with a digest, or its ID."""
     names = [name for name, digest in store.images.items() if digest == image]
     return min(names, key=lambda name: (name.startswith("sha256:"), "@" in name), default=image)
-
-
-def _document(blob: Path) -> bolt.Bucket:
-    found = json.loads(blob.read_bytes()) if blob.stat().st_size <= MAX_DOCUMENT_BYTES else {}
-    return found if isinstance(found, dict) else {}
 
 
 def _is_valid(blob: Path, digest: str) -> bool:

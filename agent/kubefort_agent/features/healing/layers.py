@@ -1,22 +1,29 @@
 """Compare the unpacked layer of a container image with its archive (OCI image specification, layer.md).
 
-The comparison can take minutes, so it runs in a child process.
+Whoever may create a pod chooses the archive, so a child process reads it, with limited time and memory.
 """
 
 from __future__ import annotations
 
 import contextlib
+import gzip
 import hashlib
+import io
 import os
+import resource
 import stat
 import tarfile
+import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
+from kubefort.errors import TimedOut
+
 from kubefort_agent.system.child_process import Child, serve
 
-TIMEOUT_S = 3600.0
+TIMEOUT_S = 300.0
+MAX_MEMORY_BYTES = 1 << 30
 _BLOCK = 1 << 20
 
 
@@ -29,13 +36,20 @@ class Comparer:
     def __init__(self, nice: int = 0) -> None:
         self._child, self._nice = Child(__name__, TIMEOUT_S), nice
         self._intact: dict[Path, int] = {}
+        self._unsupported: set[tuple[Path, str]] = set()
 
-    async def difference(self, directory: Path, archive: Path, member: str = "") -> str | None:
-        """Return the first difference, "" if there is none, or None if the archive's format is not supported.
+    async def difference(self, directory: Path, archive: Path, *, member: str = "", diff_id: str = "") -> str | None:
+        """Return the first difference, "" if there is none, or None if the archive cannot tell.
 
-        The layer is `archive` itself, or its `member`. Raises KubefortError if a file cannot be read.
+        The layer is `archive` itself, or its `member`. It cannot tell if its format is not supported, if it exceeds the
+        limits, or if its uncompressed digest is not `diff_id`. Raises KubefortError if a file cannot be read.
         """
-        found, signature = await self._child.ask([self._nice, "compare", str(directory), str(archive), member])
+        found, key = None, (archive, member or diff_id)
+        if key not in self._unsupported:
+            with contextlib.suppress(TimedOut):
+                request = [self._nice, "compare", str(directory), str(archive), member, diff_id]
+                found, signature = await self._child.ask(request)
+                self._unsupported.update([key] if found is None else [])
         if found == "":
             self._intact[directory] = signature
         return None if found is None else str(found)
@@ -45,12 +59,13 @@ class Comparer:
         known = self._intact.get(directory)
         return known is not None and known == await self._child.ask([self._nice, "signature", str(directory)])
 
-    async def has_lost_data(self, directory: Path, recorded_bytes: int) -> bool:
+    async def has_lost_data(self, directory: Path, recorded_bytes: int, *, certainly: bool = False) -> bool:
         """Return whether a layer shows signs of a power failure, without reading its archive.
 
-        `recorded_bytes` is the disk space that the layer used when it was unpacked.
+        `recorded_bytes` is the disk space that the layer used when it was unpacked. An image can show the signs by
+        intent, so a layer has `certainly` lost data only if it has also shrunk.
         """
-        return bool(await self._child.ask([self._nice, "lost", str(directory), recorded_bytes]))
+        return bool(await self._child.ask([self._nice, "lost", str(directory), recorded_bytes, certainly]))
 
 
 def chain_ids(diff_ids: Sequence[str]) -> list[str]:
@@ -61,23 +76,52 @@ def chain_ids(diff_ids: Sequence[str]) -> list[str]:
     return chain
 
 
-def _compare(directory: str, archive: str, member: str) -> tuple[str | None, int]:
+class _Hashing(io.RawIOBase):
+    """Reads a layer without its gzip compression, and hashes it."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        is_gzip = file.read(2) == b"\x1f\x8b"
+        file.seek(0)
+        self._file, self._hash = gzip.GzipFile(fileobj=file) if is_gzip else file, hashlib.sha256()
+
+    def read(self, size: int = -1) -> bytes:
+        self._hash.update(data := self._file.read(size))
+        return data
+
+    def digest(self) -> str:
+        while self.read(_BLOCK):
+            pass
+        return f"sha256:{self._hash.hexdigest()}"
+
+
+def _compare(directory: str, archive: str, member: str, diff_id: str) -> tuple[str | None, int]:
     signature = _signature(directory)
     try:
         with contextlib.ExitStack() as stack:
-            file: IO[bytes] | None = stack.enter_context(open(archive, "rb"))
+            file: IO[bytes] = stack.enter_context(open(archive, "rb"))
             if member:
-                file = stack.enter_context(tarfile.open(fileobj=file)).extractfile(member)
-            with tarfile.open(fileobj=file, mode="r|*") as tar:
+                file = stack.enter_context(tarfile.open(fileobj=file)).extractfile(member) or file
+            with tarfile.open(fileobj=(layer := _Hashing(file)), mode="r|") as tar:
                 # A later entry replaces an earlier one with the same name.
-                problems = {os.path.normpath(f"/{each.name}"): _differs(directory, tar, each) for each in tar}
-    except tarfile.TarError:  # such as zstd before Python 3.14, or an encrypted layer
-        return None, signature
-    return next((f"{name} {problem}" for name, problem in problems.items() if problem), ""), signature
+                found = {_path(each): (each.isdir(), _differs(directory, tar, each)) for each in tar}
+            if diff_id not in ("", layer.digest()):  # any image can claim the diff ID of another one's layer
+                return None, signature
+    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, MemoryError, RecursionError):
+        return None, signature  # such as zstd, or an encrypted layer
+    replaced = {name.replace("/.wh.", "/") for name, (is_directory, _) in found.items() if not is_directory}
+    for name, (_, problem) in found.items():
+        parent, _, base = name.rpartition("/")
+        if problem and f"{parent}/.wh.{base}" not in found and replaced.isdisjoint(map(str, Path(name).parents)):
+            return f"{name[-200:]!a} {problem}", signature
+    return "", signature
+
+
+def _path(entry: tarfile.TarInfo) -> str:
+    return os.path.normpath(f"/{entry.name.lstrip('/')}")
 
 
 def _differs(directory: str, tar: tarfile.TarFile, entry: tarfile.TarInfo) -> str:
-    path = os.path.realpath(directory) + os.path.normpath(f"/{entry.name.lstrip('/')}")
+    path = os.path.realpath(directory) + _path(entry)
     parent, name = os.path.split(path)
     # An entry below a symlink was unpacked elsewhere, and the link must not lead this process out of the layer.
     if not (entry.isreg() or entry.issym()) or name.startswith(".wh.") or os.path.realpath(parent) != parent:
@@ -110,14 +154,15 @@ def _signature(directory: str) -> int:
     return sum(each.st_ctime_ns + each.st_size for _, each in _entries(directory))
 
 
-def _has_lost_data(directory: str, recorded_bytes: int) -> bool:
+def _has_lost_data(directory: str, recorded_bytes: int, certainly: bool) -> bool:
     """An empty executable can be intended, so it counts only if the layer has also shrunk."""
     used, has_empty = {}, False
     for path, each in _entries(directory):
         used[each.st_ino] = 512 * each.st_blocks
         if stat.S_ISREG(each.st_mode) and each.st_mode & 0o111:
-            has_empty |= not each.st_size
-            if each.st_size and _is_all_zeros(path):
+            is_blank = _is_all_zeros(path)
+            has_empty |= is_blank
+            if is_blank and each.st_size and not certainly:
                 return True
     return has_empty and sum(used.values()) + 512 * os.stat(directory).st_blocks < recorded_bytes
 
@@ -135,4 +180,5 @@ def _answer(requests: list[Any]) -> list[Any]:
 
 
 if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
     serve(_answer)

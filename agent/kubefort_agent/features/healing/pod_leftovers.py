@@ -38,30 +38,31 @@ class Leftover:
 
 
 class LeftoverWatcher(HostWatcher):
-    """Acts on a file only if two checks in a row find it unchanged, so never on one that is being written."""
+    """Acts on a file only if it has stayed unchanged for a whole interval, so never on one that is being written."""
 
     name, interval_s, repairs = "pod-leftovers", 15.0, True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._seen: set[Leftover] = set()
+        self._seen: dict[Leftover, float] = {}  # → when it was first seen
 
     async def check(self) -> None:
         """Check once. No process is started unless a file is suspect. Raises KubefortError or OSError."""
-        spec, before, self._seen = self._spec_to_heal(), self._seen, set()
+        spec, now = self._spec_to_heal(), self._clock()
         if spec is None or not spec.reaches("node") or is_paused(spec):
             return
         network = pod_networks.network(self._host)
         records, cached = {*self._volume_records()}, {*self._network_files(network)} if network else set()
+        self._seen = {each: self._seen.get(each, now) for each in records | cached}
+        before = {each for each, since in self._seen.items() if now - since >= self.interval_s}
         if torn := [each.path for each in records & before]:
             state = rebuildable.Rebuildable("volume-records", KUBELET)
             await state.recovered(self._host)
             await state.move_aside(self._host, torn, "the kubelet's records of unmounted CSI volumes are damaged")
         if lasting := sorted(cached & before, key=lambda each: each.path):
-            await self._release(network, lasting, cached)
-        self._seen = records | cached  # not after an error, because a retry comes too soon to be a second look
+            await self._release(network, lasting)
 
-    async def _release(self, network: str, suspects: list[Leftover], seen: set[Leftover]) -> None:
+    async def _release(self, network: str, suspects: list[Leftover]) -> None:
         """Ask in the order in which a sandbox starts: its plugins run, it has an address, containerd knows it."""
         host, leases = self._host, LEASES / network
         if pod_networks.is_adding(host):
@@ -70,7 +71,7 @@ class LeftoverWatcher(HostWatcher):
         sandboxes, running = await host.containerd.containers(), host.containerd.tasks()
         for result in host.path(RESULTS).glob("*"):
             used |= pod_networks.cached_addresses(result) if _sandbox(result.name) in running else set()
-        starting = {each.sandbox for each in seen if pod_networks.address_of(each.path.name) in used}
+        starting = {each.sandbox for each in self._seen if pod_networks.address_of(each.path.name) in used}
 
         def is_leaked(each: Leftover) -> bool:
             if each.path.parent == leases:

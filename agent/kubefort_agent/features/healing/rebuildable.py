@@ -115,4 +115,7 @@ def _prune(copies: Sequence[Path], spare: int) -> None:
 
 
 def _size(directory: Path) -> int:
-    return sum(os.lstat(f"{parent}/{name}").st_size for parent, _, names in os.walk(directory) for name in names)
+    try:
+        return sum(os.lstat(f"{parent}/{name}").st_size for parent, _, names in os.walk(directory) for name in names)
+    except OSError:  # a container has created a path that is too long
+        return MAX_BYTES + 1

@@ -5,8 +5,6 @@ A failing pod only selects the images to verify. An image is repaired only if it
 
 from __future__ import annotations
 
-import contextlib
-import json
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -14,26 +12,25 @@ from kubefort import findings
 from kubefort.errors import KubefortError, describe
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Check
-from kubefort.system import log
+from kubefort.model.text import quoted
+from kubefort.system.retry import within
 
 from kubefort_agent.core.reconcile.report import is_paused
 from kubefort_agent.core.watchers.watcher import Found, HostWatcher, Scope
 from kubefort_agent.features.healing import containerd_damage, rebuildable
-from kubefort_agent.features.healing.image_repair import ImageRepair
+from kubefort_agent.features.healing.image_repair import MAX_SECONDS, ImageRepair, name_of
 from kubefort_agent.features.healing.runtime_state import DockerState, docker_state
-from kubefort_agent.system.runtimes import bolt, docker
+from kubefort_agent.system.runtimes import bolt, cri, docker
 from kubefort_agent.system.runtimes.containerd import NAMESPACE, full_reference
-from kubefort_agent.system.runtimes.containerd_config import CRI
 from kubefort_agent.system.runtimes.containerd_store import Container, Store, Token
 
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
+MAX_STUCK = 5
 RETRY_S, MAX_RETRY_S = 30.0, 300.0
 """Until a repair that failed is tried again. The pause doubles, because each attempt may count against a pull quota."""
 SCAN_S = 60.0
 """After this long, the agent looks once for emptied files in all images: a container can run in spite of them."""
-
-_log = log.get("damage")
 
 
 class DockerWatcher(HostWatcher):
@@ -65,6 +62,7 @@ class ContainerdWatcher(HostWatcher):
         self._verified: set[tuple[str, str]] = set()
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
         self._pauses: dict[str, float] = {}  # image with a finding → the last pause
+        self._skipped: dict[str, str] = {}  # image that could not be verified → its name and the reason
         self._unknown: set[str] = set()
 
     async def check(self) -> Found:
@@ -83,13 +81,13 @@ class ContainerdWatcher(HostWatcher):
             return (blocker,) if blocker else ()
         unknown = self._unknown_containers(store)
         if not is_paused(spec):
+            self._report.warn(self.name, (*unknown, *self._image_findings()))  # a repair can take long
             await self._heal(store, spec)
-        return (*unknown, *[finding for finding, _ in self._findings.values()][:10])
+        return (*unknown, *self._image_findings())
 
     async def _heal(self, store: Store, spec: NodeSpec) -> None:
         host = self._host
         containerd_damage.remember_users(host, store)
-        containerd_damage.remember_imported(host, store)
         if store.images:
             await containerd_damage.state(store).recovered(host)
         if not containerd_damage.has_invalid_id(host, store):
@@ -114,25 +112,48 @@ class ContainerdWatcher(HostWatcher):
         self._seen = {key: self._seen.get(key, now) for key in signs}
         self._verified &= signs.keys()
         self._findings = {image: each for image, each in self._findings.items() if image in present}
+        self._skipped = {image: each for image, each in self._skipped.items() if image in present}
         ripe = [key for key in sorted(signs, key=signs.__getitem__) if now >= self._seen[key] + signs[key]]
         due = [image for sign, image in ripe if (sign, image) not in self._verified]
         due += [image for image, (_, at) in self._findings.items() if now >= at]
         if self._scan_at is not None and now >= self._scan_at:
             self._scan_at = None
-            for image in present:
-                with self._unless_unreadable(image):
-                    due += [image] if await self._repair.has_lost_data(store, image) else []
-        due, repairs = [*dict.fromkeys(due)], self._repair.count
-        for image in due:
-            if image not in store.images.values():
-                continue
-            with self._unless_unreadable(image):
+            due += [image for image in present if await self._has_lost_data(store, image)]
+        repairs = self._repair.count
+        await self._verify({*due}, store, spec)
+        if self._repair.count > repairs:  # damage rarely comes alone
+            await self._verify(present - {*due}, (await containerd_damage.inspect(self._host))[0], spec)
+        self._verified.update(ripe)
+
+    async def _has_lost_data(self, store: Store, image: str) -> bool:
+        try:
+            return await within(MAX_SECONDS, self._repair.has_lost_data(store, image))
+        except (KubefortError, OSError):  # the verification says why
+            return True
+
+    async def _verify(self, images: set[str], store: Store, spec: NodeSpec) -> None:
+        """Verify and repair the images. Those of the bundle come first, and those skipped before come last."""
+        bundled = {store.images.get(full_reference(each.ref)) for each in spec.running.artifacts}
+        for image in sorted(images, key=lambda each: (each not in bundled, each in self._skipped)):
+            repairs = self._repair.count
+            try:
                 finding = await self._repair.repair(store, image, spec.running.artifacts)
-                self._note(image, finding)
-            self._verified.update(key for key in ripe if key[1] == image)
-            store = (await containerd_damage.inspect(self._host))[0]
-            if self._repair.count > repairs:  # damage rarely comes alone
-                due += present - {*due}
+            except (KubefortError, OSError) as error:
+                self._skipped[image] = f"{name_of(store, image)} ({quoted('the reason', describe(error)[:200])})"
+                self._note(image, self._findings[image][0] if image in self._findings else None)
+                continue
+            self._skipped.pop(image, None)
+            self._note(image, finding)
+            if finding or self._repair.count > repairs:
+                store = (await containerd_damage.inspect(self._host))[0]
+
+    def _image_findings(self) -> Iterator[Check]:
+        """Yield at most ten damaged images, errors first, and those of failing pods that were not checked."""
+        yield from sorted((finding for finding, _ in self._findings.values()), key=lambda each: each.severity)[:10]
+        if skipped := sorted({self._skipped[image] for _, image in self._seen if image in self._skipped}):
+            yield findings.IMAGE_NOT_CHECKED.check(
+                f"{len(skipped)} image(s) were not checked for damage, such as {skipped[0]}"
+            )
 
     def _note(self, image: str, finding: Check | None) -> None:
         is_repeated = self._findings.pop(image, None) is not None
@@ -140,14 +161,6 @@ class ContainerdWatcher(HostWatcher):
         if finding is not None:
             self._pauses[image] = min(2 * self._pauses[image], MAX_RETRY_S) if is_repeated else RETRY_S
             self._findings[image] = finding, self._clock() + self._pauses[image]
-
-    @contextlib.contextmanager
-    def _unless_unreadable(self, image: str) -> Iterator[None]:
-        """An image's documents come from a registry, and can have any shape."""
-        try:
-            yield
-        except (KubefortError, OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
-            _log.warning("cannot verify an image", image=image, error=describe(error))
 
     def _signs(self, store: Store, spec: NodeSpec) -> Iterator[tuple[str, str, float]]:
         """Yield each sign of trouble, an image that may cause it, and the seconds for which the sign must last."""
@@ -162,19 +175,14 @@ class ContainerdWatcher(HostWatcher):
         pods: dict[str, list[Container]] = defaultdict(list)
         for container in (each for each in store.containers if each.kind):
             pods[container.pod].append(container)
+        stuck: list[Container] = []
         for containers in pods.values():
             newest, up = containers[-1], {each.kind for each in containers if each.id in running}
-            has_failed = newest.kind == "container" and self._has_failed(store, newest)
-            if newest.kind == "container" and newest.id not in running and (up or has_failed):
+            has_ended = newest.kind == "container" and newest.id not in running
+            has_failed = has_ended and cri.has_failed(self._host.root, newest.id)
+            if has_ended and (up or has_failed):
                 yield f"{newest.pod} {minute}", store.images.get(newest.image, ""), 1.0
-            if up == {"sandbox"} and not has_failed:
-                yield from ((newest.id, image, STUCK_S) for image in idle)
-
-    def _has_failed(self, store: Store, container: Container) -> bool:
-        """Return whether a container has exited with an error. After a reboot, containerd reports "Unknown"."""
-        with contextlib.suppress(FileNotFoundError, ValueError, AttributeError):
-            status = json.loads(
-                (self._host.path(store.home / CRI) / "containers" / container.id / "status").read_text()
-            )
-            return bool(status.get("ExitCode")) and status.get("Reason") != "Unknown"
-        return False
+            stuck += [newest] if up == {"sandbox"} and not has_failed else []
+        stuck.sort(key=lambda each: each.created)
+        for each in stuck[:1] + stuck[-MAX_STUCK:]:  # any of them leads to the same images
+            yield from ((each.id, image, STUCK_S) for image in idle)

@@ -22,7 +22,7 @@ from kubefort_agent.features.healing.layers import Comparer
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
 from kubefort_agent.system.runtimes.containerd_config import UNIT
-from kubefort_agent.system.runtimes.containerd_store import Token
+from kubefort_agent.system.runtimes.containerd_store import Store, Token
 
 
 @dataclass(frozen=True)
@@ -37,9 +37,13 @@ class ContainerdState(Resource):
         if isinstance(token := host.check_cache.get(self.key), Token) and token.is_current():
             return ()
         with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
-            store, damage = await containerd_damage.inspect(host)
+            store = Store(host, await host.containerd.version())
             if containerd_damage.has_invalid_id(host, store) and not await host.containerd.tells_its_id():
                 return (f"{store.id_file} is damaged",)
+            # Pods decide how large the databases are, and nothing is rebuilt while one runs.
+            if store.has_pod_tasks():
+                return ()
+            store, damage = await containerd_damage.inspect(host)
             if damage is None:
                 host.check_cache[self.key] = store.token
             elif error := await containerd_damage.failure(host, damage):

@@ -11,6 +11,7 @@ import errno
 import functools
 import random
 import socket
+from collections import deque
 
 from kubefort.errors import InvalidInput, describe
 from kubefort.kubeadm.addresses import host_port, service_address
@@ -41,7 +42,7 @@ class Connectivity:
     def __init__(self, host: Host, grace: GracePeriods) -> None:
         self._host, self._grace = host, grace
         self._serving: set[str] = set()
-        self._connections = 0
+        self._connections: deque[asyncio.StreamWriter] = deque()
 
     async def answer(self, spec: NodeSpec, request: Request) -> Answer:
         """Do what the coordinator asks. Only a pod in the check's namespace is entered."""
@@ -58,14 +59,15 @@ class Connectivity:
         peers = [each.address for each in request.targets if each.step == "pod"]
         family = next((":" in each.address for each in request.targets if each.step != "host-port"), False)
         addresses = [*(str(each.ip) for each in pod.addresses if (each.version == 6) == family), *peers]
-        before = await packet_loss.counters(self._host, ipv6=family) if request.explain else {}
-        tried = await asyncio.gather(*(_try(spec, request, each, pod, in_pod) for each in request.targets))
+        explains = request.explain and addresses
+        async with packet_loss.traced(addresses) if explains else contextlib.nullcontext(list[Check]()) as rules:
+            tried = await asyncio.gather(*(_try(spec, request, each, pod, in_pod) for each in request.targets))
         failures = tuple(filter(None, tried))
         if cause := self._missing_proxy(spec, failures):
             failures = tuple(replace(each, dropped=each.step == "service") for each in failures)
-        elif request.explain and addresses:
+        elif explains:
             subnets = spec.cluster.pod_subnets if spec.cluster.pod_network == "routed" else ()
-            cause = await packet_loss.cause(self._host, before, addresses, subnets)
+            cause = rules[0] if rules else await packet_loss.cause(self._host, addresses, subnets)
         return Answer(failures=failures, cause=cause, busy=self._grace.is_busy())
 
     def _missing_proxy(self, spec: NodeSpec, failures: tuple[Failure, ...]) -> Check | None:
@@ -78,12 +80,13 @@ class Connectivity:
         """Listen for SERVE_S, unless an earlier request has started that. Raises OSError."""
 
         async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._connections += 1
+            self._connections.append(writer)
+            if len(self._connections) > MAX_CONNECTIONS:  # any pod can connect, and must not lock out the check
+                self._connections.popleft().close()
             with contextlib.suppress(OSError, EOFError), contextlib.closing(writer):
-                async with asyncio.timeout(MAX_SECONDS if self._connections <= MAX_CONNECTIONS else 0):
+                async with asyncio.timeout(MAX_SECONDS):
                     if await reader.readexactly(SIZE) == _message(token):
                         writer.write(_message(token))
-            self._connections -= 1
 
         if pod.sandbox in self._serving:
             return

@@ -6,6 +6,7 @@ The results never enter the conditions of the NodeStatus, so they do not affect 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 from collections.abc import Sequence
 from http.client import HTTPException
@@ -121,12 +122,8 @@ async def _runtimes(spec: NodeSpec, probes: Sequence[Probe], root: Path, grace: 
 
 
 async def _probe(probes: Sequence[Probe], root: Path, grace: GracePeriods) -> tuple[Condition, ...]:
-    """Uses its own prober, because the threads of the periodic one may all be waiting for a frozen component."""
-    prober = http.Prober(root, threads=max(1, len(probes)), grace=grace)
-    try:
+    with contextlib.closing(http.Prober(root, grace)) as prober:
         return await prober.check(probes)
-    finally:
-        prober.close()
 
 
 async def _runtime(name: str, root: Path) -> Condition:

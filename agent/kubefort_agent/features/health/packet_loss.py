@@ -2,61 +2,88 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ipaddress
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any
 
 from kubefort.model.status import Check
-from kubefort.system.process import output_or_empty
+from kubefort.system.process import CommandFailed, output_or_empty, run, stream_lines
 
 from kubefort_agent.system.host import Host
-from kubefort_agent.system.network import netfilter
 from kubefort_agent.system.network.routes import PROTOCOL
 
 _output = partial(output_or_empty, timeout=3.0)
 
-_DROP = re.compile(r"\[(\d+):\d+\] -A ((?!KUBE-|KUBEFORT-)\S+(?: .*)? -j (?:DROP|REJECT)\b.*)")
-_POLICY = re.compile(r":(FORWARD|PREROUTING|POSTROUTING) DROP \[(\d+):")
+_TABLE = "table inet kubefort-trace"
+_DELETE_TABLE = f"add {_TABLE}\ndelete {_TABLE}\n"
+_DROP = re.compile(
+    r"trace id \w+ (\w+ (?!kube)\S+ (?!KUBE-|KUBEFORT-)\S+) (?:rule (.*) # handle (\d+) \(verdict drop\)|policy drop)"
+)
 _DISCARDS = ("blackhole", "unreachable", "prohibit")
-_OF_IPTABLES = ("filter", "nat", "mangle", "raw", "security")
 _CONNTRACK = "/proc/sys/net/netfilter/nf_conntrack_"
 
-Counters = Mapping[tuple[str, str], int]
-"""(A rule that discards packets, the command that removes it) → how many it has discarded."""
+
+@contextlib.asynccontextmanager
+async def traced(addresses: Sequence[str]) -> AsyncIterator[list[Check]]:
+    """Yield a list that gets the first rule that discards a packet from one of the pods' `addresses`.
+
+    A rule's counter proves nothing, because anyone can raise it. The kernel does not trace iptables-legacy,
+    and stops by itself after a minute.
+    """
+    family, found = "ip6" if ":" in addresses[0] else "ip", list[Check]()
+    elements = ", ".join(f"{ipaddress.ip_address(each)} timeout 60s" for each in {*addresses})
+    script = f"""{_DELETE_TABLE}{_TABLE} {{
+    set pods {{ typeof {family} saddr; flags timeout; elements = {{ {elements} }}; }}
+    chain mark_pods {{ type filter hook prerouting priority -500; {family} saddr @pods meta nftrace set 1; }}
+}}
+"""
+    reading = asyncio.create_task(_read_trace(found))
+    try:
+        await _load(script)
+        yield found
+    finally:
+        reading.cancel()
+        await _load(_DELETE_TABLE)
 
 
-async def counters(host: Host, *, ipv6: bool) -> Counters:
-    """Return the counters of the iptables rules and policies that discard packets, except those of Kubernetes."""
-    found, plain = {}, "ip6tables" if ipv6 else "iptables"
-    for binary in (plain, *([f"{plain}-legacy"] if netfilter.has_legacy(host.root) else [])):
-        command = binary
-        for line in (await _output(f"{binary}-save", "-c")).splitlines():
-            if line.startswith("*"):
-                command = f"{binary} -t {line[1:]}"
-            elif rule := _DROP.fullmatch(line):
-                found[f"the rule `{command} -A {rule[2]}`", f"{command} -D {rule[2]}"] = int(rule[1])
-            elif policy := _POLICY.match(line):
-                found[f"the policy `{command} -P {policy[1]} DROP`", f"{command} -P {policy[1]} ACCEPT"] = int(
-                    policy[2]
-                )
-    return found
+async def _load(script: str) -> None:
+    with contextlib.suppress(CommandFailed):  # then no rule is named
+        await run("nft", "-f", "-", stdin=script.encode(), timeout=3.0)
 
 
-async def cause(host: Host, before: Counters, addresses: Sequence[str], subnets: Sequence[str]) -> Check | None:
-    """Return the likeliest cause of failures between pods since `before`, or None.
+async def _read_trace(found: list[Check]) -> None:
+    with contextlib.suppress(CommandFailed):
+        async with contextlib.aclosing(stream_lines("nft", "--handle", "monitor", "trace")) as lines:
+            async for line in lines:
+                if drop := _DROP.match(line.decode(errors="replace")):
+                    chain, rule, handle = drop.groups()
+                    what = (
+                        f"the rule `{re.sub(r' *counter packets [0-9]+ bytes [0-9]+', '', rule)}`"
+                        if rule
+                        else "the policy"
+                    )
+                    fix = (
+                        f"nft delete rule {chain} handle {handle}"
+                        if rule
+                        else f"nft chain {chain} '{{ policy accept; }}'"
+                    )
+                    found.append(
+                        Check("PacketFilter", "error", f"{what} of the chain {chain} discarded the packets", fix)
+                    )
+                    return
+
+
+async def cause(host: Host, addresses: Sequence[str], subnets: Sequence[str]) -> Check | None:
+    """Return the likeliest cause of failures between pods other than a rule, or None.
 
     `addresses` are those of the pods, the local one first. Only Kubefort should have routes inside `subnets`.
     """
-    ipv6 = ":" in addresses[0]
-    now = await counters(host, ipv6=ipv6)
-    if risen := [each for each in now if now[each] > before.get(each, 0)]:
-        rule, removal = max(risen, key=lambda each: now[each] - before.get(each, 0))
-        return Check("PacketFilter", "error", f"{rule} discarded packets during the check", removal)
-    return _kernel(host, ipv6=ipv6) or await _routes(addresses, subnets) or await _nftables()
+    return _kernel(host, ipv6=":" in addresses[0]) or await _routes(addresses, subnets)
 
 
 def _kernel(host: Host, *, ipv6: bool) -> Check | None:
@@ -92,26 +119,6 @@ async def _routes(addresses: Sequence[str], subnets: Sequence[str]) -> Check | N
             way = "discards packets" if "type" in route else f"leads to {route.get('gateway') or route.get('dev')}"
             message = f"the route to {best}, which Kubefort did not add, {way}"
             return Check("Route", "error", message, f"{ip} route del {best} metric {route.get('metric', 0)}")
-    return None
-
-
-async def _nftables() -> Check | None:
-    """Rules of nftables rarely have counters, so this is only a suspicion."""
-    listed = (await _json("nft", "-j", "list", "chains") or {}).get("nftables", ())
-    for chain in (each["chain"] for each in listed if "chain" in each):
-        is_known = chain["table"].startswith(("kube", "firewalld")) or (
-            chain["family"] in ("ip", "ip6") and chain["table"] in _OF_IPTABLES and chain["name"].isupper()
-        )
-        if is_known or chain.get("hook") not in ("prerouting", "forward", "postrouting"):
-            continue
-        name = f"{chain['family']} {chain['table']} {chain['name']}"
-        text = await _output("nft", "-a", "list", "chain", chain["family"], chain["table"], chain["name"])
-        if rule := re.search(r"^\s*(.*\b(?:drop|reject)\b.*) # handle (\d+)$", text, re.MULTILINE):
-            message = f"the rule `{rule[1]}` in the nftables chain {name} may discard the packets"
-            return Check("PacketFilter", "error", message, f"nft delete rule {name} handle {rule[2]}")
-        if chain.get("policy") == "drop":
-            message = f"the nftables chain {name} discards all packets that its own rules do not accept"
-            return Check("PacketFilter", "error", message, f"nft chain {name} '{{ policy accept; }}'")
     return None
 
 

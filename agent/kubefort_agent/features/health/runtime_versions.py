@@ -13,12 +13,11 @@ from kubefort_agent.system.runtimes import installations
 
 
 class RuntimeWatcher(HostWatcher):
+    """The last versions stay after a failure: they say nothing of health, and guards would skip a host without any."""
+
     name, interval_s = "runtime-versions", 10.0
 
     _own: tuple[object, str] = (None, "")
-
-    def forget(self) -> None:
-        self._report.publish(runtime=None)
 
     async def check(self) -> Found:
         """Check once. containerd is run only if its binary has changed."""

@@ -44,7 +44,8 @@ OVERRUN_S = 1.0
 """Seconds after its limit at which a step is abandoned. Its containers are killed at the limit."""
 REPORT_S = 2.0
 """Seconds for the last status to reach kfctl. The coordinator may need etcd for it, and kfctl may run here."""
-MAX_PODS_BYTES = 32 << 20
+MAX_PODS_BYTES = 256 << 20
+"""More than 110 pods of the largest size that etcd accepts."""
 MAX_WARNINGS = 10
 
 _log = log.get("shutdown")
@@ -199,7 +200,8 @@ class ClusterShutdown:
                 if await pod_stop.stop(runtime, pod, limit, spec.node.address):
                     self._warn(f"killed pod {pod.namespace}/{pod.name} before its grace period of {pod.grace_s:g} s")
 
-            await _all([*map(stop, filter(chosen, await pod_stop.running(runtime, self._orders)))])
+            pods = await pod_stop.running(runtime, self._orders, self._host.containerd.tasks())
+            await _all([*map(stop, filter(chosen, pods))])
 
     def _has_pods(self) -> bool:
         spec = self._spec()

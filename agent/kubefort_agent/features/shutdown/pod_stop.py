@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http.client
-import json
 import math
 import ssl
 import time
@@ -18,8 +17,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from kubefort.model.document import Document, Object
 from kubefort.system import log
+
+from kubefort_agent.system.loop_thread import DaemonThreads
 
 if TYPE_CHECKING:
     from kubefort.cri import api_pb2
@@ -71,12 +73,25 @@ class Pod:
     sidecars: tuple[Container, ...] = ()
 
 
-async def running(runtime: RuntimeServiceAsyncStub, orders: Mapping[str, StopOrder]) -> list[Pod]:
-    """Return the pods that have a running container. See `pods_of` for `orders`."""
+async def running(runtime: RuntimeServiceAsyncStub, orders: Mapping[str, StopOrder], tasks: Iterable[str]) -> list[Pod]:
+    """Return the pods that have a running container. See `pods_of` for `orders`.
+
+    Large hooks can make the list exceed containerd's limit for an answer. Each ID in `tasks` is then asked for.
+    """
+    import grpc.aio
     from kubefort.cri import api_pb2
 
-    listed = await runtime.ListContainers(api_pb2.ListContainersRequest(), timeout=CALL_S)
-    return pods_of((each for each in listed.containers if each.state == api_pb2.CONTAINER_RUNNING), orders)
+    async def listed(id: str = "") -> Sequence[api_pb2.Container]:
+        request = api_pb2.ListContainersRequest(filter=api_pb2.ContainerFilter(id=id))
+        return (await runtime.ListContainers(request, timeout=CALL_S)).containers
+
+    try:
+        found = await listed()
+    except grpc.aio.AioRpcError as error:
+        if error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED:
+            raise
+        found = [each for id in tasks for each in await listed(id)]
+    return pods_of((each for each in found if each.state == api_pb2.CONTAINER_RUNNING), orders)
 
 
 def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOrder]) -> list[Pod]:
@@ -96,26 +111,26 @@ def _pod(found: Sequence[api_pb2.Container], order: StopOrder | None) -> Pod:
     namespace = labels.get("io.kubernetes.pod.namespace", "")
     grace = found[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
     order = order or StopOrder(critical=namespace == "kube-system")
+    place = {name: -index for index, name in enumerate(order.sidecars)}
     return Pod(
         namespace,
         labels.get("io.kubernetes.pod.name", ""),
         order.critical,
         float(grace) if grace.isdecimal() else DEFAULT_GRACE_S,
-        tuple(each for each in containers if each.name not in order.sidecars),
-        tuple(each for name in reversed(order.sidecars) for each in containers if each.name == name),
+        tuple(each for each in containers if each.name not in place),
+        tuple(sorted((each for each in containers if each.name in place), key=lambda each: place[each.name])),
     )
 
 
 def _container(found: api_pb2.Container) -> Container:
-    def annotation(name: str, default: Any) -> Any:
-        with contextlib.suppress(ValueError):
-            value = json.loads(found.annotations.get(f"io.kubernetes.container.{name}", ""))
-            return value if isinstance(value, type(default)) else default
-        return default
+    def annotation(name: str, kind: Any) -> Any:
+        with contextlib.suppress(ValueError, RecursionError):
+            return msgspec.json.decode(found.annotations.get(f"io.kubernetes.container.{name}", ""), type=kind)
+        return kind()
 
-    ports = {each["name"]: each["containerPort"] for each in annotation("ports", []) if "name" in each}
+    ports = {str(each.get("name")): each.get("containerPort") for each in annotation("ports", list[dict[str, Any]])}
     name = found.labels.get("io.kubernetes.container.name", "")
-    return Container(found.id, found.pod_sandbox_id, name, annotation("preStopHandler", {}), ports)
+    return Container(found.id, found.pod_sandbox_id, name, annotation("preStopHandler", dict), ports)
 
 
 async def stop(runtime: RuntimeServiceAsyncStub, pod: Pod, limit: float, host_address: str) -> bool:
@@ -161,7 +176,10 @@ async def _run_hook(runtime: RuntimeServiceAsyncStub, container: Container, seco
                     api_pb2.PodSandboxStatusRequest(pod_sandbox_id=container.sandbox)
                 )
                 address = hook["httpGet"].get("host") or found.status.network.ip or host_address
-                await asyncio.to_thread(_get, address, hook["httpGet"], container.ports, seconds)
+                # A thread of its own, because a pod may answer so slowly that the call never ends.
+                await asyncio.wrap_future(
+                    DaemonThreads().submit(_get, address, hook["httpGet"], container.ports, seconds)
+                )
     except (AioRpcError, OSError, http.client.HTTPException, LookupError, TypeError, ValueError) as error:
         _log.warning("a preStop hook failed", container=container.name, error=str(error) or "timeout")
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kubefort.system.process import run
 
-from kubefort_agent.system import mounts
+from kubefort_agent.system import mounts, processes
 from kubefort_agent.system.host import Host
 
 CNI_CONFIGURATIONS = "/etc/cni/net.d"
@@ -66,9 +66,9 @@ def lock(directory: Path) -> Iterator[None]:
 
 def is_adding(host: Host) -> bool:
     """Return whether a plugin is setting up a network, so that an address may be leased but not assigned yet."""
-    for process in host.path("/proc").glob("[0-9]*"):
+    for pid in processes.outside_workloads(host.root):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            if b"CNI_COMMAND=ADD" in (process / "environ").read_bytes().split(b"\0"):
+            if b"CNI_COMMAND=ADD" in (host.root / f"proc/{pid}/environ").read_bytes().split(b"\0"):
                 return True
     return False
 
@@ -79,8 +79,8 @@ async def assigned(host: Host) -> set[Address]:
     Raises KubefortError or OSError if a namespace cannot be read.
     """
     tables = await asyncio.to_thread(_of_processes, host)
-    for point in mounts.mount_points(host.root):
-        if "/netns/" in point and (namespace := host.path(point).stat().st_ino) not in tables:
+    for point in mounts.network_namespaces(host.root):
+        if (namespace := host.path(point).stat().st_ino) not in tables:
             paths = (f"/proc/self/{name}" for name in _tables(host))
             tables[namespace] = (await run("nsenter", f"--net={host.path(point)}", "cat", *paths, timeout=10)).stdout
     text = "".join(tables.values())
@@ -91,11 +91,15 @@ async def assigned(host: Host) -> set[Address]:
 
 
 def _of_processes(host: Host) -> dict[int, str]:
-    """Map the inode of each network namespace that has a process to its address tables."""
+    """Map the inode of each network namespace that has a process to its address tables.
+
+    A pod can create a namespace with any addresses, but only inside a user namespace of its own.
+    """
     tables: dict[int, str] = {}
     for process in host.path("/proc").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-            if (namespace := (process / "ns/net").stat().st_ino) not in tables:
+            is_privileged = (process / "ns/user").samefile("/proc/self/ns/user")
+            if is_privileged and (namespace := (process / "ns/net").stat().st_ino) not in tables:
                 tables[namespace] = "".join((process / name).read_text() for name in _tables(host))
     return tables
 

@@ -26,7 +26,7 @@ class RouteFile:
             self.table = table
         except FileNotFoundError:
             pass
-        except InvalidInput as error:
+        except (InvalidInput, OSError) as error:
             _log.error("cannot read the stored pod routes", error=str(error))
 
     @property

@@ -144,5 +144,5 @@ class _Tree:
             if is_bucket:  # a small bucket has no page of its own
                 root = _BUCKET.unpack_from(value)[0]
                 yield key, dict(self._entries(self._page(root) if root else value[_BUCKET.size :]))
-            elif value_size <= MAX_VALUE_BYTES:
+            elif key_size + value_size <= MAX_VALUE_BYTES:
                 yield key, bytes(value)

@@ -81,19 +81,32 @@ class Containerd:
         return fingerprint(root / locations(root).root.lstrip("/") / CONTAINERD_RECORDS)
 
     async def images(self) -> dict[str, bool]:
-        """Map each image reference to whether the image is synced to disk and pinned against garbage collection."""
+        """Map each image reference to whether the image is synced to disk and pinned against garbage collection.
+
+        For any column but the name, ctr walks all manifests of an image, which can take for ever with a pod's image.
+        """
         async with self._list_lock:
             while self._images is None:
                 epoch = self._cache_epoch
-                rows = [line.split() for line in (await self._ctr("images", "ls", timeout=60)).splitlines()[1:]]
-                if epoch != self._cache_epoch:
-                    continue
-                self._images = {row[0]: {PINNED, DURABLE} <= {*row[-1].split(",")} for row in rows if row}
-                self._digests = {row[0]: row[2] for row in rows if len(row) > 2}
+                names, ours = await asyncio.gather(self._names(), self._rows(f'labels."{DURABLE.partition("=")[0]}"'))
+                if epoch == self._cache_epoch:
+                    self._digests = {row[0]: row[2] for row in ours if {PINNED, DURABLE} <= {*row[-1].split(",")}}
+                    self._images = {name: name in self._digests for name in names}
             return self._images
 
+    async def _names(self, *filters: str) -> list[str]:
+        return (await self._ctr("images", "ls", "--quiet", *filters)).split()
+
+    async def _rows(self, filter: str) -> list[list[str]]:
+        return [line.split() for line in (await self._ctr("images", "ls", filter)).splitlines()[1:] if line.strip()]
+
+    async def _all_names(self, name: str) -> list[str]:
+        """Return all names of an image, or none if it does not exist."""
+        rows = await self._rows(f'name=="{name}"')
+        return await self._names(f'target.digest=="{rows[0][2]}"') if rows else []
+
     async def damaged(self, ref: str, root: Path = Path("/")) -> bool:
-        """Return whether the manifest or configuration of a listed image is missing or corrupt on disk."""
+        """Return whether the manifest or configuration of a pinned image is missing or corrupt on disk."""
         await self.images()
         blobs = root / locations(root).root.lstrip("/") / BLOBS
         return blobs.is_dir() and not _is_intact(blobs, self._digests.get(full_reference(ref), ""))
@@ -113,10 +126,8 @@ class Containerd:
                 await self._delete_stale_leases()
                 self._leases_checked = True
             while self._interrupted:
-                digest = self._digests.get(self._interrupted.pop())
-                for name in [name for name, other in self._digests.items() if other == digest]:
+                for name in await self._all_names(self._interrupted.pop()):
                     await self._ctr("images", "rm", "--sync", name, timeout=120)
-                    del self._digests[name]
 
     async def load(self, file: Path, ref: str) -> None:
         """Import an archive, verify that it contains `ref`, sync it to disk and pin it against garbage collection."""
@@ -149,8 +160,8 @@ class Containerd:
 
     async def read_databases(self, snapshot: str = "") -> None:
         """Have containerd read its records, also that of the snapshot with this key. Raises CommandFailed."""
-        for kind in ("images", "containers", "snapshots"):
-            await self._ctr("--connect-timeout=5s", kind, "ls")
+        for listing in (("images", "ls", "--quiet"), ("containers", "ls", "--quiet"), ("snapshots", "ls")):
+            await self._ctr("--connect-timeout=5s", *listing)
         if snapshot:
             await self._ctr("snapshots", "info", snapshot)
 
@@ -205,7 +216,7 @@ class Containerd:
         """Remove an image. Also remove the CRI plugin's reference by ID if the image has no other name."""
         name = full_reference(ref)
         if name in await self.images():
-            same = {other for other, digest in self._digests.items() if digest == self._digests.get(name)} - {name}
+            same = {*await self._all_names(name)} - {name}
             ids = {other for other in same if other.startswith("sha256:")}
             for victim in (name, *(sorted(ids) if same == ids else ())):
                 await self._ctr("images", "rm", "--sync", victim, timeout=120)

@@ -24,7 +24,7 @@ from kubefort_agent.system.config_edits import get
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.host import Host
 from kubefort_agent.system.runtimes import bolt
-from kubefort_agent.system.runtimes.containerd import BLOBS, DURABLE, NAMESPACE
+from kubefort_agent.system.runtimes.containerd import BLOBS, NAMESPACE
 from kubefort_agent.system.runtimes.containerd_config import current, locations
 
 TASKS = "io.containerd.runtime.v2.task"
@@ -32,7 +32,6 @@ TASKS = "io.containerd.runtime.v2.task"
 SNAPSHOTTERS = {"overlayfs": "fs", "native": ""}
 """The snapshotters that keep plain directories → where a snapshot's directory has its files."""
 
-_OURS, _SOURCE = DURABLE.partition("=")[0], "containerd.io/distribution.source."
 _COMMITTED = b"\x03"
 _IN_A_POD = re.compile(r"^.*?kubepods.*?([0-9a-f]{64})", re.MULTILINE)
 """Only the outermost container is containerd's: a pod can run a cluster of its own, as with kind."""
@@ -102,8 +101,8 @@ class Store:
 
     def blob(self, digest: str) -> Path:
         """Return the host path of a blob. Raises ValueError for an invalid digest."""
-        if not re.fullmatch(r"\w+:[0-9a-f]+", digest):
-            raise ValueError(f"invalid digest {digest!r}")
+        if not re.fullmatch(r"sha(256|384|512):[0-9a-f]{64,128}", digest):
+            raise ValueError(f"invalid digest {digest[:80]!r}")
         return self.home / BLOBS / digest.replace(":", "/")
 
     @cached_property
@@ -134,20 +133,6 @@ class Store:
         """The names of Kubernetes' images → the digest of the index or manifest."""
         records = bolt.at(self.records, NAMESPACE, "images")
         return {name: bolt.text(bolt.at(each, "target"), "digest") for name, each in records.items()}
-
-    def imported_by_hand(self) -> list[str]:
-        """Return the names of the images that came neither from a registry nor from the agent."""
-        records, blobs = bolt.at(self.records, NAMESPACE, "images"), bolt.at(self.records, NAMESPACE, "content", "blob")
-        ours = {each for name, each in self.images.items() if _OURS in bolt.at(records, name, "labels")}
-        pulled = {each for each in blobs if any(key.startswith(_SOURCE) for key in bolt.at(blobs, each, "labels"))}
-        known = ours | pulled
-        return [name for name, each in self.images.items() if each not in known and not name.startswith("sha256:")]
-
-    @property
-    def oldest_image(self) -> str:
-        """When the oldest image record was created. The sandbox image is pinned, so only a loss changes this."""
-        records = bolt.at(self.records, NAMESPACE, "images").values()
-        return min((each.get("createdat", b"").hex() for each in records), default="")
 
     @cached_property
     def containers(self) -> list[Container]:

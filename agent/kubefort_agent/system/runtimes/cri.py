@@ -16,6 +16,26 @@ if TYPE_CHECKING:
 
 MAX_RESPONSE_BYTES = 16 << 20
 """The kubelet's limit."""
+_OPTIONS = (
+    ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
+    ("grpc.default_authority", "localhost"),  # glossary: allow
+)
+
+
+def _target(root: Path) -> str:
+    return f"unix:{root / locations(root).socket.lstrip('/')}"
+
+
+def has_failed(root: Path, container: str) -> bool:
+    """Return whether containerd says that a container has exited with an error, and not by a reboot. Blocks."""
+    import grpc
+    from kubefort.cri.api_pb2 import ContainerStatusRequest
+    from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
+
+    with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(_target(root), _OPTIONS) as channel:
+        found = RuntimeServiceStub(channel).ContainerStatus(ContainerStatusRequest(container_id=container), timeout=2)
+        return bool(found.status.exit_code) and found.status.reason != "Unknown"
+    return False
 
 
 @contextlib.asynccontextmanager
@@ -24,12 +44,7 @@ async def runtime(root: Path) -> AsyncIterator[RuntimeServiceAsyncStub]:
     import grpc.aio
     from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
 
-    socket = root / locations(root).socket.lstrip("/")
-    options = (
-        ("grpc.max_receive_message_length", MAX_RESPONSE_BYTES),
-        ("grpc.default_authority", "localhost"),  # glossary: allow
-    )
-    async with grpc.aio.insecure_channel(f"unix:{socket}", options) as channel:
+    async with grpc.aio.insecure_channel(_target(root), _OPTIONS) as channel:
         try:
             yield RuntimeServiceStub(channel)
         except grpc.aio.AioRpcError as error:

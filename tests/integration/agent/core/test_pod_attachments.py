@@ -86,10 +86,31 @@ def test_a_packet_filter_is_named_and_its_removal_works(tmp_path: Path, harm: st
     assert inside(tmp_path, body) == ["1 PacketFilter", "0"]
 
 
+def test_rule_that_drops_other_packets_is_not_named(tmp_path: Path) -> None:
+    body = """
+        pod("scanner", "10.244.0.4", "shop")
+        sh("iptables -A INPUT -j DROP; ip -n b link set eth0 down")
+        with subprocess.Popen("ip netns exec scanner curl -sm 2 10.244.0.1".split()):
+            answer = await connect()
+        print(len(answer.failures), answer.cause)
+    """
+    assert inside(tmp_path, body) == ["1 None"]
+
+
+def test_pod_that_holds_connections_does_not_lock_out_the_check(tmp_path: Path) -> None:
+    body = """
+        from kubefort.model.connectivity import POD_PORT
+        await connect()
+        held = [await asyncio.open_connection("10.244.0.3", POD_PORT) for _ in range(200)]
+        print((await connect()).failures)
+    """
+    assert inside(tmp_path, body) == ["()"]
+
+
 def test_lost_data_is_told_from_an_agent_that_does_not_read_it(tmp_path: Path) -> None:
     body = """
         import socket
-        from kubefort_agent.system import attachments
+        from kubefort_agent.system.network import attachments
         request = Request("a", "token", "", (Target("pod", "10.244.0.3", 81, "w2"),), 3.0)
         for harm in ("true", "iptables -A FORWARD -m length --length 900:65535 -j DROP"):
             sh(f"sysctl -qw net.bridge.bridge-nf-call-iptables=1; {harm}")

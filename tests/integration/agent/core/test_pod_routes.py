@@ -17,7 +17,8 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.routes import RouteUpdate, difference, digest_of, encode_update
 from kubefort.model.spec import Node
 from kubefort_agent.core.components.network import pod_routes
-from kubefort_agent.system import Host, neighbors
+from kubefort_agent.system import Host
+from kubefort_agent.system.network import neighbors
 from kubefort_agent.system.network.routes import Routes
 from kubefort_agent.core.reconcile.ledger import Entry
 from kubefort_agent.core.resources.undo import RemoveRoute

@@ -11,7 +11,8 @@ import pytest
 
 PREPARE = """
 import asyncio, os, pathlib, subprocess, sys, textwrap
-from kubefort_agent.system import facts, firewall, proxy_rules
+from kubefort_agent.system import facts
+from kubefort_agent.system.network import firewall, proxy_rules
 from kubefort_agent.system.network.routes import AddressWatch, Routes
 
 def sh(text):
@@ -194,14 +195,14 @@ def test_held_packets_arrive_later_even_without_an_explicit_release(address: str
     output = inside(
         f"""
         import select, socket
-        from kubefort_agent.system import hold
+        from kubefort_agent.system.network import loopback_delay
 
         def pair(address):
             return socket.create_connection((address, 2379), 30), server.accept()[0]
 
         async def main():
             (client, served), (other, other_served) = pair("{address}"), pair("192.0.2.1")
-            async with hold.held(2379):
+            async with loopback_delay.held(2379):
                 client.send(b"request"), served.send(b"answer"), other.send(b"other")
                 print(client.recv(9), other_served.recv(9), select.select([served], [], [], 0)[0])
                 print(served.recv(9))

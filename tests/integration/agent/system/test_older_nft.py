@@ -14,7 +14,7 @@ from tests.lab import debian
 WRITE = """\
 import asyncio, ipaddress, subprocess, sys
 from types import SimpleNamespace as Config
-from kubefort_agent.system import hold, redirect, tunnel_filter
+from kubefort_agent.system.network import loopback_delay, redirect, tunnel_filter
 from kubefort_agent.vip import drain, rerouted
 from kubefort_agent.vip.services import rules
 
@@ -23,7 +23,7 @@ packed = {each: ipaddress.ip_address(each).packed for each in (own, peer, vip)}
 asyncio.run(redirect.apply(own, ((vip, peer),), 2380, "lo"))
 asyncio.run(tunnel_filter.apply(packed[own], [packed[peer]], ["10.244.0.0/16"], snat=True))
 for script in (
-    hold._ruleset((2379,)),
+    loopback_delay._ruleset((2379,)),
     drain.ruleset(Config(addresses=[vip], extra_addresses=[], drain_s=5, vrrp_interface=""), "lo", packed[peer]),
     rerouted.ruleset(Config(addresses=[vip], source=own, peers=[peer], health=Config(url="https://localhost:6443"))),
     rules.ruleset([Config(address=vip, interface="lo")], {packed[vip]: packed[peer]}, {vip: (peer,)}, own),

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from kubefort.errors import KubefortError
+from kubefort.system import files
 from kubefort.system.process import run
 from kubefort.system.retry import within
 from kubefort_agent.core.resources import StaticPod
@@ -52,6 +53,25 @@ async def test_a_real_process_and_its_port_are_found_until_it_exits(tmp_path: Pa
         await until(lambda: child.pid not in named("sleeper"))  # a zombie
     with pytest.raises(OSError, match=str(child.pid)):
         age(child.pid)
+
+
+@pytest.mark.parametrize("hierarchy", ["sys/fs/cgroup", "sys/fs/cgroup/pids", "unmounted"])
+def test_only_the_cgroup_makes_a_process_a_component(host: Host, hierarchy: str) -> None:
+    proxy, tenant = (f"{digit * 8}-1234-1234-1234-123456789012" for digit in "ab")
+    for name in (f"kube-system_kube-proxy-x_{proxy}", f"shop_kube-proxy-x_{tenant}"):
+        host.path(f"/var/log/pods/{name}").mkdir(parents=True)
+    cgroups = (
+        "",
+        f"kubepods/pod{'c' * 32}",
+        f"kubepods-pod{proxy.replace('-', '_')}.slice/c",
+        f"kubepods/pod{tenant}/c",
+    )
+    for pid, cgroup in enumerate(cgroups, 1):
+        files.write(process(host.root, pid, "kube-proxy", parent=0) / "cgroup", f"0::/{cgroup}\n")
+        files.write(host.root / hierarchy / cgroup / "cgroup.procs", f"{pid}\n")
+    os.mkfifo(host.path("/proc/4/blocks"))
+    host.path("/proc/4/blocks").rename(host.path("/proc/4/cmdline"))
+    assert (named("kube-proxy", host.root), masters("kube-proxy", "", host.root)) == ([1, 2, 3], [1, 2])
 
 
 def test_process_is_found_only_in_host_network_namespace(host: Host) -> None:

@@ -42,6 +42,7 @@ from tests.support.servers import mirror
 from tests.support.servers.registry import docker_registry
 
 APP, SIBLING, PAUSE = "docker.io/library/app:1", "docker.io/library/sibling:1", "example.org/pause:1"
+HOSTILE = "example.org/hostile:1"
 BINARY = b"#!/bin/sh\n" + bytes(range(256)) * 256
 CONFIGURATION = f"""version = 2
 [plugins."{CRI}"]
@@ -339,22 +340,48 @@ async def test_executable_that_only_starts_with_zeros_is_not_damage(running: Nod
     assert (await running.findings(SCAN_S), running.events) == ([], [])
 
 
-async def test_image_that_was_imported_by_hand_is_named_when_the_database_is_lost(node: Node, tmp_path: Path) -> None:
-    names = ("example.org/removed:1", "example.org/kept:1")
-    lost: list[str] = []
-    node.host.event = lambda reason, _, lines: lost.extend(lines if reason == reasons.IMAGES_LOST else ())
-    with node.containerd.running():
-        await node.fill()
-        for name in names:
-            archive.write(archive.Image(name, [name], {"app": tmp_path / "pause"}, {}), node.host.path("/hand.tar"))
-            node.ctr("images", "import", "--no-unpack", "/hand.tar")
-        await node.findings()
-        node.ctr("images", "rm", names[0])
-        await node.findings()
-    assert lost == []
-    damage(node.host.path(node.store.records_file), "empty")
-    await node.findings()
-    assert lost == [names[1]]
+def import_image(node: Node, layer: bytes, diff_id: str, *, nested: int = 0) -> None:
+    """Import HOSTILE, which has one layer, below `nested` indexes that each list the next one for two platforms."""
+    blobs = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
+
+    def add(kind: str, content: Any) -> dict[str, Any]:
+        kind = f"application/vnd.oci.image.{kind}"
+        data = (
+            content
+            if isinstance(content, bytes)
+            else json.dumps({"schemaVersion": 2, "mediaType": kind, **content}).encode()
+        )
+        blobs[f"blobs/sha256/{mirror.sha256(data)}"] = data
+        return {"mediaType": kind, "size": len(data), "digest": f"sha256:{mirror.sha256(data)}"}
+
+    rootfs = {"type": "layers", "diff_ids": [f"sha256:{diff_id}"]}
+    config = add(
+        "config.v1+json", {"os": "linux", "architecture": "amd64", "rootfs": rootfs, "config": {"Cmd": ["/x"]}}
+    )
+    top = add("manifest.v1+json", {"config": config, "layers": [add("layer.v1.tar+gzip", layer)]})
+    for _ in range(nested):
+        listed = [{**top, "platform": {"os": "linux", "architecture": each}} for each in ("amd64", "arm64")]
+        top = add("index.v1+json", {"manifests": listed})
+    index = {"schemaVersion": 2, "manifests": [{**top, "annotations": {"io.containerd.image.name": HOSTILE}}]}
+    node.host.path("/hostile.tar").write_bytes(
+        gzip.decompress(mirror.tarball({**blobs, "index.json": json.dumps(index).encode()}))
+    )
+    node.ctr("images", "import", "--no-unpack", *["--local"] * (node.containerd.release > "2"), "/hostile.tar")
+
+
+@pytest.mark.parametrize("trick", ["nested-indexes", "diff-id-of-another-image"])
+async def test_hostile_image_is_not_checked_and_keeps_no_other_from_healing(running: Node, trick: str) -> None:
+    layer, nested = (BASE, 21) if trick == "nested-indexes" else (mirror.tarball({"base": b"other"}), 0)
+    import_image(running, layer, mirror.sha256(gzip.decompress(BASE)), nested=nested)
+    running.container(PAUSE, "sandbox", runs=True)
+    before = running.store.snapshots
+    assert await running.findings(SCAN_S) == [findings.IMAGE_NOT_CHECKED.id]
+    assert (running.store.snapshots, running.events, await Image(running.pause).diff(running.host)) == (before, [], ())
+    running.container(APP)
+    for file in running.copies("base"):
+        damage(file, "empty")
+    await running.findings()
+    assert {file.read_bytes() for file in running.copies("base")} == {BINARY}
 
 
 async def test_containerd_does_not_start_with_an_empty_database_while_containers_run(running: Node) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import itertools
 import json
 import subprocess
 from collections.abc import Callable, Iterator
@@ -67,7 +68,7 @@ def place(host: Host, contents: dict[str, str]) -> None:
 async def removed(host: Host, contents: dict[str, str]) -> set[str]:
     """Return which of the files are gone after two checks. None may be gone after the first."""
     place(host, contents)
-    watch = LeftoverWatcher(Scope(host, Report("w1"), lambda: SPEC))
+    watch = LeftoverWatcher(Scope(host, Report("w1"), lambda: SPEC, clock=itertools.count(0, 15).__next__))
     await watch.check_and_report()
     assert all(host.path(path).exists() for path in contents)
     await watch.check_and_report()
@@ -110,6 +111,12 @@ async def test_damaged_lease_of_an_address_in_use_stays(host: Host, start: Start
 async def test_nothing_is_released_while_a_plugin_adds_a_sandbox(host: Host, start: Start) -> None:
     start("true", {"CNI_COMMAND": "ADD"})
     assert not await removed(host, {f"{LEASES}/10.0.0.2": f"{GONE}\r\neth0"})
+
+
+async def test_pod_cannot_pose_as_a_plugin(host: Host) -> None:
+    cgroup = "0::/kubepods/pod12345678-1234-1234-1234-123456789012/a\n"
+    place(host, {"/proc/7/environ": "CNI_COMMAND=ADD\0", "/proc/7/cgroup": cgroup})
+    assert await removed(host, {f"{LEASES}/10.0.0.2": f"{GONE}\r\neth0"})
 
 
 async def test_sandbox_that_is_between_two_plugins_keeps_its_cached_results(host: Host, start: Start) -> None:

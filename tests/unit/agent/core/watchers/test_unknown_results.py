@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from kubefort.model.bgp import Bgp, BgpPeer
 from kubefort.model.cluster import VirtualIP
-from kubefort.model.status import BgpStatus, CertificateState, Condition, RuntimeStatus, ServiceAddressStatus
+from kubefort.model.status import BgpStatus, CertificateState, Condition, ServiceAddressStatus
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.report import Report
@@ -21,12 +21,12 @@ def test_good_results_are_withdrawn(host: Host) -> None:
     spec = make_spec(make_cluster(vip=VirtualIP("192.0.2.100"), bgp=Bgp(65010, (BgpPeer("192.0.2.254", 65000),))))
     report = Report("cp1", host.root)
     report.publish(vip={"holder": True}, bgp=BgpStatus(), checks=(), service_addresses=ServiceAddressStatus())
-    report.publish(runtime=RuntimeStatus(), certificates=(CertificateState("ca", "", "", 0.0, 1.0),))
+    report.publish(certificates=(CertificateState("ca", "", "", 0.0, 1.0),))
     for kind in WATCHERS:
         kind(Scope(host, report, lambda: spec)).forget()
     status = report.status()
     assert (status.vip, status.vip_unknown, status.bgp) == ({}, True, BgpStatus(unknown=True))
-    assert (status.checks, status.service_addresses, status.runtime, status.certificates) == (None, None, None, ())
+    assert (status.checks, status.service_addresses, status.certificates) == (None, None, ())
 
 
 async def test_components_are_not_healthy_after_a_change_until_they_are_probed(

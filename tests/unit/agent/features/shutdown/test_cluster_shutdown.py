@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, cast
 
+import grpc.aio
 import pytest
 from kubefort.cri import api_pb2
 from kubefort.errors import Unavailable
@@ -224,3 +225,14 @@ async def test_an_http_hook_reaches_a_named_port_and_a_broken_hook_stops_nothing
         (pod,) = pod_stop.pods_of(runtime.containers, {})
         assert not await pod_stop.stop(cast(Any, runtime), pod, time.monotonic() + 3600, "127.0.0.1")
     assert (requests, sorted(runtime.log)) == ([[b"GET", b"/quit"]], ["other", "web"])
+
+
+async def test_no_pod_is_skipped_if_the_list_is_too_large() -> None:
+    class Full:
+        async def ListContainers(self, request: Any, timeout: float) -> api_pb2.ListContainersResponse:
+            if not request.filter.id:
+                raise grpc.aio.AioRpcError(grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.aio.Metadata(), grpc.aio.Metadata())
+            return api_pb2.ListContainersResponse(containers=[container("c", request.filter.id)])
+
+    runtime: Any = Full()
+    assert [each.name for each in await pod_stop.running(runtime, {}, ("a", "b"))] == ["a", "b"]

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from kubefort_agent.system.runtimes.containerd import BLOBS, Containerd
+from kubefort_agent.system.runtimes.containerd import BLOBS, DURABLE, PINNED, Containerd
 from kubefort_agent.system.runtimes.containerd_config import installed_version
 
 from tests.support.agent.binaries import CTR, FakeBinaries
@@ -16,7 +16,9 @@ import time
 words = argv[2:]
 def images():
     return sorted(path.name for path in state.glob('image-*'))
-if words[:2] == ['images', 'ls']:
+if words[:3] == ['images', 'ls', '--quiet']:
+    print(*(f'docker.io/library/{name}:latest' for name in images()))
+elif words[:2] == ['images', 'ls']:
     print('REF TYPE DIGEST SIZE PLATFORMS LABELS')
     for name in images():
         print(f"docker.io/library/{name}:latest x sha256:0 1 MiB linux/amd64 {(state / name).read_text() or '-'}")
@@ -78,7 +80,9 @@ async def test_image_with_missing_or_empty_blob_is_damaged(
     digests = {"configuration": blob(tmp_path, {"config": {"Cmd": ["etcd"]}})}
     digests["manifest"] = blob(tmp_path, {"config": {"digest": digests["configuration"]}, "layers": []})
     digests["index"] = blob(tmp_path, {"manifests": [{"digest": "sha256:other"}, {"digest": digests["manifest"]}]})
-    binaries.add("ctr", f"print('REF TYPE DIGEST'); print('docker.io/library/etcd:1 x {digests['index']}')")
+    binaries.add(
+        "ctr", f"print('REF TYPE DIGEST'); print('docker.io/library/etcd:1 x {digests['index']} {PINNED},{DURABLE}')"
+    )
     assert not await Containerd().damaged("etcd:1", tmp_path)
     file = tmp_path / "var/lib/containerd" / BLOBS / digests[torn].replace(":", "/")
     file.write_bytes(b"") if empty else file.unlink()

@@ -1,0 +1,53 @@
+"""What a pod can put into mount tables, layers and logs is no fault of the host (promise 11)."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from kubefort.model import crash_signatures
+from kubefort.system import files
+from kubefort.system.mounts import Mounts
+from kubefort_agent.features.healing.layers import Comparer
+from kubefort_agent.system.mounts import mounted_below
+
+from tests.support.servers.mirror import tarball
+
+
+@pytest.mark.parametrize("name", [b"a\x1eb", b"a\rb", b"a\x0c#", b"\xff", "a\u2028b\xa0".encode()])
+def test_any_byte_may_be_in_a_mount_table(tmp_path: Path, name: bytes) -> None:
+    files.write(tmp_path / "proc/self/mountinfo", b"1 1 8:1 /%s /x rw\n2 1 8:2 / /my\\040disk rw\n" % name)
+    files.write(tmp_path / "proc/self/mounts", b"/dev/sda /x/%s ext4 rw 0 0\n" % name)
+    assert Mounts(tmp_path).holding("/my disk/etcd") == "/my disk"
+    assert mounted_below(tmp_path, ("/x",)) == [f"/x/{os.fsdecode(name)}"]
+
+
+@pytest.mark.parametrize("later", ["a", ".wh.a", "a/.wh.b"])
+async def test_file_that_its_own_layer_replaces_is_not_missing(tmp_path: Path, later: str) -> None:
+    files.write(tmp_path / "layer/a", b"")
+    files.write(tmp_path / "blob", tarball({"a/b": b"data", later: b""}))
+    assert await Comparer().difference(tmp_path / "layer", tmp_path / "blob") == ""
+
+
+async def test_executable_of_zeros_in_a_zstd_layer_is_damage_only_if_the_layer_has_shrunk(tmp_path: Path) -> None:
+    comparer, layer = Comparer(), tmp_path / "layer"
+    files.write(layer / "zeros", bytes(8192), 0o755)
+    files.write(tmp_path / "blob", b"\x28\xb5\x2f\xfd" * 200)
+    assert await comparer.difference(layer, tmp_path / "blob") is None
+    size = 512 * (layer / "zeros").stat().st_blocks
+    assert [await comparer.has_lost_data(layer, each, certainly=True) for each in (size, 1 << 20)] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("component", "line"),
+    [
+        ("kubelet", 'E0103 1 pod_workers.go:1] "Error syncing pod" err="QUOTE" pod="shop/web"'),
+        ("kubelet", '{"ts":1,"msg":"Error syncing pod","err":"QUOTE","pod":{"name":"web"}}'),
+        ("containerd", 'time="1" level=error msg="StartContainer for a failed" error="QUOTE"'),
+        ("etcd", '{"level":"warn","msg":"apply request took too long","request":"key:/registry/events/shop/QUOTE"}'),
+    ],
+)
+def test_line_that_quotes_a_workload_explains_no_crash(component: str, line: str) -> None:
+    lines = [line.replace("QUOTE", "checkpoint /var/lib/kubelet/config.json: no space left on device")]
+    assert (crash_signatures.termination_log(component, lines), crash_signatures.errors(lines)) == ((), ())
