@@ -91,7 +91,7 @@ def api_servers_ready(operator: Operator, timeout: float = 90.0) -> None:
         operator.retry(f"API server of {host.name} ready", ready, timeout)
 
 
-def _was_replaced(pod: Any) -> bool:
+def was_replaced(pod: Any) -> bool:
     """A ReplicaSet replaces the pods that a graceful node shutdown has stopped, and does not delete them."""
     owners = {owner["kind"] for owner in pod["metadata"].get("ownerReferences", ())}
     return "ReplicaSet" in owners and pod["status"].get("phase") in ("Succeeded", "Failed")
@@ -101,7 +101,7 @@ def system_pods_ready(operator: Operator, timeout: float = 400.0) -> None:
     """Wait until all kube-system pods are Ready and each host runs kube-proxy. Kubelet backs off for up to 5 min."""
 
     def ready() -> bool:
-        pods = [pod for pod in operator.get("pods", "--namespace=kube-system")["items"] if not _was_replaced(pod)]
+        pods = [pod for pod in operator.get("pods", "--namespace=kube-system")["items"] if not was_replaced(pod)]
         proxies = {pod["spec"].get("nodeName") for pod in pods if pod["metadata"]["name"].startswith("kube-proxy-")}
         if not_ready := [pod["metadata"]["name"] for pod in pods if not condition(pod, "Ready")]:
             raise LabError(f"not Ready: {', '.join(not_ready)}")

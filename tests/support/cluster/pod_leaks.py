@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.lab import Host, each
+from tests.support.cluster.checks import was_replaced
 from tests.support.cluster.operator import Operator
 
 _CTR = "ctr --namespace=k8s.io"
@@ -40,7 +41,7 @@ class Found:
 def in_cluster(operator: Operator) -> list[str]:
     """Return a line for each leak. A pod that is just starting or ending can cause one. Raises LabError."""
     pods = operator.get("pods", "--all-namespaces")["items"]
-    found = [f"dead pod {pod['metadata']['name']}" for pod in pods if is_dead(pod)]
+    found = [f"dead pod {pod['metadata']['name']}" for pod in pods if is_dead(pod) and not was_replaced(pod)]
     for host, there in zip(operator.hosts, each(_observe, operator.hosts), strict=True):
         own = [pod for pod in pods if pod["spec"].get("nodeName") == host.name]
         found += [f"{host.name}: {leak}" for leak in on_node(there, own)]

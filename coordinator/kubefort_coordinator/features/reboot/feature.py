@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.reboot import operation, shutdown_pods
+from kubefort_coordinator.features.reboot import operation
 from kubefort_coordinator.features.reboot.schedule import due
 
 
 class Reboots(Feature):
     operations = (operation.OPERATION_TYPE,)
     schedule = {operation.OPERATION_TYPE.name: due}
-    controllers = (shutdown_pods.ShutdownPods,)
