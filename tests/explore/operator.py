@@ -20,7 +20,7 @@ from tests.explore.simulation import Simulation
 MAX_FIXES = 30
 ADVICE = {
     *(Reason.BACKUP_MISSING, Reason.SINGLE_COORDINATOR, Reason.KUBERNETES_OUTDATED, Reason.EVEN_CONTROL_PLANE_COUNT),
-    *(Reason.DNS_ON_ONE_HOST, Reason.WORKLOAD_ON_ONE_HOST, Reason.NO_SCHEDULABLE_NODE, Reason.CONTAINERD_OUTDATED),
+    *(Reason.DNS_ON_ONE_HOST, Reason.NO_SCHEDULABLE_NODE, Reason.CONTAINERD_OUTDATED),
 }
 """Lasting risks of a cluster that works. The operator accepts them."""
 

@@ -89,7 +89,6 @@ class Reason(enum.StrEnum):
 
     # From the coordinator's checks for the loss of a host, for `kfctl doctor` only.
     DNS_ON_ONE_HOST = "DNSOnOneHost"
-    WORKLOAD_ON_ONE_HOST = "WorkloadOnOneHost"
     BMC_FAILED = "BMCFailed"
     BMC_MISMATCH = "BMCMismatch"
     BMC_UNVERIFIED = "BMCUnverified"

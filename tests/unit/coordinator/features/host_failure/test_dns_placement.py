@@ -1,4 +1,4 @@
-"""Where CoreDNS runs, what of its owner's settings stays, and which workloads depend on one host."""
+"""Where CoreDNS runs, what of its owner's settings stays, and whether it depends on one host."""
 
 from __future__ import annotations
 
@@ -104,25 +104,12 @@ def test_only_what_the_owner_has_not_set_is_completed() -> None:
     assert missing_placement(required("In") | {"tolerations": [{"operator": "Exists"}]}) == {}
 
 
-def running(workload: str, node: str, kind: str = "ReplicaSet", revision: str = "abc") -> dict[str, Any]:
-    namespace, _, name = workload.partition("/")
-    owner = {"kind": kind, "name": f"{name}-{revision}" if kind == "ReplicaSet" else name, "controller": True}
-    return {
-        "metadata": {"namespace": namespace, "labels": {"pod-template-hash": revision}, "ownerReferences": [owner]},
-        "spec": {"nodeName": node},
-        "status": {"conditions": [{"type": "Ready", "status": "True"}]},
-    }
+def running(node: str, ready: str = "True", **metadata: str) -> dict[str, Any]:
+    status = {"conditions": [{"type": "Ready", "status": ready}]}
+    return {"metadata": metadata, "spec": {"nodeName": node}, "status": status}
 
 
-def test_doctor_lists_the_workloads_whose_pods_share_a_host() -> None:
-    pods = [
-        *(running("kube-system/coredns", "cp1") for _ in range(2)),
-        *(running("a/shared", "w1") for _ in range(3)),
-        *(running("a/db", "w2", "StatefulSet") for _ in range(2)),
-        *(running("a/batch", "w1", "Job") for _ in range(2)),
-        *(running("a/rolling", node, revision=node) for node in ("w1", "w1", "w2")),
-        running("a/single", "w1"),
-    ]
-    dns, others = single_points.problems(single_points.placed(pods))
-    assert (dns.reason, others.reason) == (Reason.DNS_ON_ONE_HOST, Reason.WORKLOAD_ON_ONE_HOST)
-    assert others.detail == "Deployment a/shared: 3 pods on w1; StatefulSet a/db: 2 pods on w2"
+def test_doctor_warns_if_the_serving_pods_share_a_host() -> None:
+    pods = [running("cp1"), running("cp1"), running("w1", "False"), running("w2", deletionTimestamp="now")]
+    assert [each.reason for each in single_points.problems(pods)] == [Reason.DNS_ON_ONE_HOST]
+    assert [*single_points.problems([*pods, running("w1")])] == []
