@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from kubefort_coordinator.core.clients.kubernetes import apis, metrics, workloads
+from kubefort_coordinator.core.clients.kubernetes import metrics, workloads
 from kubefort_coordinator.features.addons import readiness as addons
 from kubefort_coordinator.features.health import nodes
 
@@ -49,8 +49,6 @@ async def test_use_of_a_deprecated_api_is_detected(version: str, server: ApiServ
     gone = metrics.DeprecatedApi("flowcontrol.apiserver.k8s.io", "v1beta3", "flowschemas", "1.32")
     await server.client.apply(flow_schema(gone.api_version if old else "flowcontrol.apiserver.k8s.io/v1"))
     assert (gone in metrics.deprecated(await server.client.metrics())) is old
-    found = [name for api in apis.REMOVED for name in await apis.objects_using(server.client, api)]
-    assert found == [OWN] * old, "the built-in objects are never reported"
 
 
 async def test_deployment_without_pods_is_underreplicated(server: ApiServer) -> None:

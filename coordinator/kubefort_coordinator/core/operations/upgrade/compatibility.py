@@ -10,7 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.versions import Version, parse
 
 from kubefort_coordinator.core.checks import host_health, preflight
-from kubefort_coordinator.core.clients.kubernetes import apis, metrics
+from kubefort_coordinator.core.clients.kubernetes import metrics
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.core.util.text import first_lines, format_names
@@ -19,7 +19,7 @@ ANSWER_S = 30.0
 """Seconds after which a dry run goes on without the hosts, or the checks, that have not answered."""
 
 
-async def deprecated_api_requests(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+async def deprecated_api_requests(coordinator: Coordinator, target: Version) -> list[str]:
     """Warn about APIs that `target` removes and that were requested since the API servers started."""
     texts = await asyncio.gather(
         *(coordinator.kubernetes(host.name).metrics() for host in coordinator.hosts.control_planes())
@@ -33,19 +33,7 @@ async def deprecated_api_requests(coordinator: Coordinator, current: Version, ta
     ]
 
 
-async def deprecated_api_objects(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
-    """Warn about objects whose manifests or charts use an API that `target` removes."""
-    found = []
-    for api in apis.removed_between(current.minor, target.minor):
-        if names := await apis.objects_using(coordinator.kubernetes(), api):
-            advice = f"migrate the manifests to {api.successor}"
-            found.append(
-                f"{api.kind} {format_names(names)}: uses {api.api_version}, which is removed in 1.{api.minor}; {advice}"
-            )
-    return found
-
-
-async def nodes(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+async def nodes(coordinator: Coordinator, target: Version) -> list[str]:
     """Warn about nodes with disk pressure."""
     found = [
         f"{node['metadata']['name']} has disk pressure: its kubelet may garbage-collect the new images"
@@ -57,7 +45,7 @@ async def nodes(coordinator: Coordinator, current: Version, target: Version) -> 
     return first_lines(found)
 
 
-async def unhealthy(coordinator: Coordinator, current: Version, target: Version) -> list[str]:
+async def unhealthy(coordinator: Coordinator, target: Version) -> list[str]:
     """Warn about what the upgrade would wait for before changing anything."""
     connected = [
         host.name for host in coordinator.hosts.members() if coordinator.sessions.session(host.name).connections
@@ -78,9 +66,8 @@ async def checks(coordinator: Coordinator, version: str, ignored: tuple[str, ...
     return first_lines(lines, preflight.MAX_FINDINGS)
 
 
-CHECKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], ...] = (
+CHECKS: tuple[Callable[[Coordinator, Version], Awaitable[list[str]]], ...] = (
     deprecated_api_requests,
-    deprecated_api_objects,
     nodes,
     unhealthy,
 )
@@ -88,9 +75,8 @@ CHECKS: tuple[Callable[[Coordinator, Version, Version], Awaitable[list[str]]], .
 
 async def check_compatibility(coordinator: Coordinator, version: str) -> tuple[str, ...]:
     """Return the warnings of all checks, including one if the cluster could not be queried."""
-    current = parse(coordinator.records.require_cluster().cluster.kubernetes_version)
     by_name, target = {check.__name__: check for check in CHECKS}, parse(version)
-    answers = await fan_out(by_name, lambda name: by_name[name](coordinator, current, target), timeout=ANSWER_S)
+    answers = await fan_out(by_name, lambda name: by_name[name](coordinator, target), timeout=ANSWER_S)
     found = [warning for warnings in answers.results.values() for warning in warnings]
     for error in answers.failures.values():
         why = error.message if isinstance(error, KubefortError) else f"no answer within {ANSWER_S:.0f} s"
