@@ -26,17 +26,13 @@ _CAUSES: dict[BgpFailure, tuple[str, Fixes]] = {
             fixes.by_hand(f"correct `as` of the peer {{peer}} {_APPLY}"),
         ),
     ),
-    BgpFailure.MD5: (
-        "the BGP password is wrong or missing",
-        (fixes.by_hand(f"set the same password for {{address}} on the router, or correct passwordFile {_APPLY}"),),
-    ),
     BgpFailure.NO_ANSWER: (
         f"the BGP peer does not answer on TCP port {bgp.BGP_PORT}: a wrong or missing password, or a firewall",
-        (fixes.by_hand("compare passwordFile of the peer {peer} with the router's password for {address}"), _ALLOW),
-    ),
-    BgpFailure.FILTERED: (
-        f"a firewall drops connections to TCP port {bgp.BGP_PORT} of the BGP peer",
-        (_ALLOW,),
+        (
+            _PING,
+            fixes.by_hand("check that the router {peer} has the neighbor {address}, with the password in passwordFile"),
+            _ALLOW,
+        ),
     ),
     BgpFailure.UNREACHABLE: (
         "the BGP peer is unreachable",

@@ -199,9 +199,7 @@ class BgpFailure(enum.StrEnum):
 
     LOCAL_AS = "LocalASRejected"
     PEER_AS = "PeerASMismatch"
-    MD5 = "PasswordMismatch"
     NO_ANSWER = "PortNotAnswering"
-    FILTERED = "PortFiltered"
     UNREACHABLE = "PeerUnreachable"
     NOT_ADJACENT = "PeerNotAdjacent"
     REFUSED = "ConnectionRefused"

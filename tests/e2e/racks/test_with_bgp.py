@@ -89,9 +89,7 @@ def test_announcements_follow_health_without_agents_and_coordinator(operator: Op
 
 DISAGREEMENTS = {
     BgpFailure.LOCAL_AS: ["hosts remote-as 64999"],
-    # A router that only listens drops a wrong signature as a firewall does. One that also connects shows its own.
     BgpFailure.NO_ANSWER: ["hosts password another"],
-    BgpFailure.MD5: ["hosts password other", "{} remote-as 65010", "{} password other", "{} timers connect 2"],
 }
 
 
@@ -99,7 +97,7 @@ DISAGREEMENTS = {
 def test_doctor_names_what_the_router_disagrees_with(operator: Operator, failure: BgpFailure) -> None:
     router = operator.lab.racks.routers[3]
     for setting in DISAGREEMENTS[failure]:
-        router.configure(f"neighbor {setting.format(operator.control_planes[2].address)}")
+        router.configure(f"neighbor {setting}")
     try:
 
         def named() -> bool:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from typing import Literal
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
 
-from kubefort.errors import KubefortError
-from kubefort.model import bgp, host_files
+from kubefort.model import bgp
 from kubefort.model.bgp import BgpPeer, Preference
 from kubefort.model.health import BUSY_GRACE_S
 from kubefort.model.spec import Node, NodeSpec
@@ -15,40 +14,41 @@ from kubefort.model.status import BgpFailure, BgpSession, BgpStatus, host_route
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
-from kubefort_agent.core.resources.host_files import Insert
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.bgp import bird_socket, source_address
-from kubefort_agent.features.bgp.silent_peer import UNREACHABLE, Cause, SilentPeer
 
 TIMEOUT_S = 3.0
 SETTLE_S = 3.0
 """BIRD repairs a session that was reset within this time, and an attempt to connect ends within it."""
+SILENT_S = 6.0
+"""How long a peer may take to answer a TCP SYN. The kernel gives up on ARP after 3 seconds."""
 START_S = 15.0
 """How long BGP or BFD may take to come up before that is a fault, even without a known cause."""
 MEMORY_S = 60.0
 """How long a notification outweighs a closed connection, and the longest that announcements are not read again."""
 
 _NOTIFIED = (BgpFailure.LOCAL_AS, BgpFailure.PEER_AS, BgpFailure.SHUT_DOWN)
+_GONE = (BgpFailure.TIMED_OUT, BgpFailure.UNREACHABLE)
+"""The errors that explain a silent peer, for MEMORY_S."""
 _EVIDENCE = {
-    BgpFailure.UNREACHABLE: UNREACHABLE.evidence,
+    BgpFailure.UNREACHABLE: "no answer to ARP or neighbor discovery, or a firewall rejects the connection",
     BgpFailure.REJECTED: "the peer closes or rejects each connection",
 }
+
+
+class Cause(NamedTuple):
+    failure: BgpFailure
+    evidence: str
 
 
 class _Session:
     """What is known about one session with one configuration. Times are monotonic, except `since`."""
 
-    def __init__(self, peer: BgpPeer, own: str, investigate: Callable[[str], SilentPeer | None]) -> None:
-        self._peer, self._own, self._investigate, self._source = peer, own, investigate, ""
+    def __init__(self, peer: BgpPeer, own: str) -> None:
+        self._peer, self._own, self._source = peer, own, ""
         self._phase: bird_socket.Phase | None = None
         self._phase_at = self._changed_at = self._cause_at = self._bfd_at = self._since = 0.0
         self._cause: Cause | None = None
-        self._silent: SilentPeer | None = None
-
-    def close(self) -> None:
-        if self._silent is not None:
-            self._silent.close()
-            self._silent = None
 
     def observe(self, seen: bird_socket.Session, now: float, *, bfd_up: bool) -> BgpSession:
         up = seen.phase == "established"
@@ -57,7 +57,6 @@ class _Session:
         source = seen.source if up else source_address.source(self._peer, self._own) or self._source
         if (seen.phase, source) != (self._phase, self._source):
             self._phase, self._source, self._phase_at = seen.phase, source, now
-            self.close()
         if not up and (found := self._find_cause(seen, now)) and not self._is_outweighed(found, now):
             self._cause, self._cause_at = found, now
         if bfd_up:
@@ -82,15 +81,15 @@ class _Session:
 
     def _find_cause(self, seen: bird_socket.Session, now: float) -> Cause | None:
         """Return what the current attempt shows. BIRD keeps its last error while the next attempt hangs."""
-        stuck = now - self._phase_at >= SETTLE_S
+        lasted = now - self._phase_at
         if seen.phase == "connecting":
-            if stuck and self._silent is None:
-                self._silent = self._investigate(self._source)
-            found = self._silent.cause if self._silent else None
-            gone = self._silent and not self._silent.is_up and found and found.failure == BgpFailure.NO_ANSWER
-            if seen.failure != BgpFailure.TIMED_OUT or (found and not gone):
-                return found
-        elif seen.phase == "idle" and stuck and seen.failure is None and not self._peer.multihop:
+            if lasted >= (MEMORY_S if seen.failure in _GONE else SILENT_S):
+                # A router drops a segment with a wrong or missing MD5 signature as silently as a firewall does.
+                password = "a password" if self._peer.password_file else "no password"
+                return Cause(BgpFailure.NO_ANSWER, f"connections time out, and the host has {password}")
+            if seen.failure not in _GONE:
+                return None
+        elif seen.phase == "idle" and lasted >= SETTLE_S and seen.failure is None and not self._peer.multihop:
             return Cause(BgpFailure.NOT_ADJACENT, "no interface that is up has a subnet with the peer's address")
         if seen.failure is None:
             return None
@@ -123,7 +122,7 @@ class BgpWatcher(HostWatcher):
         if spec is not None and (peers := _peers(spec)):
             await self.poll(spec.node, peers, spec.cluster.vip.address if spec.cluster.vip else "")
         else:
-            self._keep({})
+            self._sessions = {}
             self._publish(None)
 
     def forget(self) -> None:
@@ -149,7 +148,7 @@ class BgpWatcher(HostWatcher):
                 status = replace(last, unknown=True)
             else:
                 status = BgpStatus()
-                self._keep({})
+                self._sessions = {}
         self._publish(status)
 
     def _publish(self, status: BgpStatus | None) -> None:
@@ -163,11 +162,6 @@ class BgpWatcher(HostWatcher):
         self._status = status
         self._report.publish(bgp=status)
 
-    def _keep(self, sessions: dict[object, _Session]) -> None:
-        for key in self._sessions.keys() - sessions.keys():
-            self._sessions[key].close()
-        self._sessions = sessions
-
     async def _read(self, node: Node, peers: Sequence[BgpPeer], first: str) -> BgpStatus:
         found = bird_socket.sessions(await bird_socket.ask(self._socket, "show protocols all"))
         uses_bfd = any(each.bfd for each in peers)
@@ -177,9 +171,9 @@ class BgpWatcher(HostWatcher):
         for seen in found:
             peer = configured.get(seen.name) or BgpPeer(seen.peer, seen.peer_as)  # BIRD may have the previous settings
             key = repr((peer, node.address_towards(seen.peer), seen.local_as, seen.peer_as))
-            kept[key] = self._sessions.get(key) or self._new_session(node, peer)
+            kept[key] = self._sessions.get(key) or _Session(peer, node.address_towards(peer.address))
             sessions.append(kept[key].observe(seen, self._clock(), bfd_up=seen.peer in bfd_up))
-        self._keep(kept)
+        self._sessions = kept
         prefixes = sorted(self._routes, key=first.__ne__)
         normal, reduced, leaving = (tuple(p for p in prefixes if self._routes[p] == each) for each in Preference)
         return BgpStatus(tuple(sessions), normal, reduced, leaving)
@@ -193,14 +187,3 @@ class BgpWatcher(HostWatcher):
             for each in {":" in each.peer: each for each in exporting}.values():
                 routes |= bird_socket.routes(await bird_socket.ask(self._socket, f"show route export {each.name} all"))
             self._routes, self._routes_of = dict(sorted(routes.items())), version
-
-    def _new_session(self, node: Node, peer: BgpPeer) -> _Session:
-        def investigate(source: str) -> SilentPeer | None:
-            try:
-                secret = Insert(host_files.secret_name(peer.password_file), "bgp") if peer.password_file else None
-                password = secret.read(self._host) if secret else b""
-            except (KubefortError, OSError):  # the reconciler has not fetched the password yet
-                return None
-            return SilentPeer(source, peer.address, password)
-
-        return _Session(peer, node.address_towards(peer.address), investigate)

@@ -173,7 +173,7 @@ async def test_bgp_sessions_and_announcements(browser: Browser, tmp_path: Path) 
     fake = healthy_fleet(5)
     fake.overview = replace(fake.overview, cluster=Cluster("v1.34.3", vip=VirtualIP("192.0.2.10", mode="bgp")))
     up = BgpSession("10.0.0.253", "established", 65010, 65001, bfd="up", since=NOW)
-    down = BgpSession("10.0.0.254", "down", 65010, 65001, BgpFailure.MD5, HOSTILE, since=NOW)
+    down = BgpSession("10.0.0.254", "down", 65010, 65001, BgpFailure.NO_ANSWER, HOSTILE, since=NOW)
     for name in PLANES:
         status = member(name).status
         assert status is not None
@@ -184,7 +184,7 @@ async def test_bgp_sessions_and_announcements(browser: Browser, tmp_path: Path) 
             await tab.page.goto(f"{url.partition('#')[0]}#/host?name=cp1")
             assert [(cells[1], cells[3], cells[6]) for cells in await tab.rows("BGP")] == [
                 ("Established", "65001", ""),
-                ("Down", "65001", f"PasswordMismatch: {SHOWN}"),
+                ("Down", "65001", f"PortNotAnswering: {SHOWN}"),
             ]
             await tab.shows("section[aria-label=BGP]:has-text('192.0.2.10/32')")
             await screenshot(tab, "bgp")

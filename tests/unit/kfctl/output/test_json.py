@@ -195,7 +195,7 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         vip=msgspec.to_builtins(ACTIVE),
         certificates=(CertificateState("apiserver", "kubernetes", "3f2a91c0", 1.0, 9e9, "this", 9e9),),
         warnings=(Check("EtcdDisk", "warning", "slow", "iostat"),),
-        bgp=BgpStatus((BgpSession("10.0.0.254", "down", failure=BgpFailure.MD5),), ("10.0.0.100/32",)),
+        bgp=BgpStatus((BgpSession("10.0.0.254", "down", failure=BgpFailure.NO_ANSWER),), ("10.0.0.100/32",)),
     )
     modes = {"etcd": "static-pod"}
     host = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 1000.0, status, modes, "v1.36.2")  # type: ignore[arg-type]
