@@ -43,7 +43,10 @@ def test_adoption_finds_no_settings_in_kubeadm_defaults(theirs: Stock) -> None:
     state = KubeadmState(maps, (), (), ())
     found = node_settings(state.cluster, ADDONS, state.kubelet, state.document("kube-proxy", "config.conf"))
     assert found["kubelet"].pop("cgroupDriver") == state.kubelet.get("cgroupDriver", "cgroupfs")
-    assert (found["kubelet"], found["kubeProxy"]) == ({"shutdownGracePeriod": "0s", "systemReserved": {}}, {})
+    assert (found["kubelet"], found["kubeProxy"]) == (
+        {"shutdownGracePeriod": "0s", "podPidsLimit": -1, "systemReserved": {}},
+        {},
+    )
 
 
 def test_every_field_that_kubeadm_writes_is_known(theirs: Stock) -> None:

@@ -51,7 +51,7 @@ def kubelet_fields(document: Mapping[str, Any]) -> dict[str, Any]:
         found["logging"] = logging
     if not found.keys() & kubelet.RESERVATIONS:
         found["systemReserved"] = {}
-    return {"cgroupDriver": "cgroupfs", "shutdownGracePeriod": "0s", **found}
+    return {"cgroupDriver": "cgroupfs", "shutdownGracePeriod": "0s", "podPidsLimit": -1, **found}
 
 
 def proxy_fields(document: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,6 +21,8 @@ from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
 PORT, HEALTHZ_PORT = 10250, 10248
 DEFAULT_MAX_PODS = 110
+POD_PIDS = 8192
+"""Processes and threads of one pod: a quarter of the kernel's default pid_max, which some distributions keep."""
 RUNTIME_ENDPOINT = "unix:///run/containerd/containerd.sock"
 
 SHUTDOWN_S, CRITICAL_SHUTDOWN_S = 30, 10
@@ -134,6 +136,7 @@ def kubeadm_defaults(cluster: Cluster) -> dict[str, Any]:
 def configuration(cluster: Cluster, own: Mapping[str, object]) -> dict[str, Any]:
     """Return the defaults, then `own` (the defaults that depend on the host), then the operator's fields, merged."""
     defaults = {**kubeadm_defaults(cluster), **_shutdown(cluster), **hardening.kubelet_fields(cluster), **own}
+    defaults["podPidsLimit"] = POD_PIDS
     if cluster.node_cidr_mask_size != NodeCidrMaskSize() and pod_addresses(cluster) < DEFAULT_MAX_PODS:
         defaults["maxPods"] = pod_addresses(cluster)  # or the scheduler assigns pods that never get an address
     return merged(defaults, cluster.kubelet)

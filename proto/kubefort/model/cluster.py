@@ -412,7 +412,7 @@ class Cluster(Document, frozen=True):
     """
     kubelet: Annotated[dict[str, object], Setting("rollout", ("kubelet",), adopt=True)] = {}
     """Any [KubeletConfiguration field](../tasks/kubelet.md). `null` removes a default. Kubefort's defaults add graceful
-    node shutdown and a reservation for the system that depends on the size of the host.
+    node shutdown, a limit on the processes of a pod, and a reservation for the system that grows with the host.
 
     Example: {maxPods: 200, failSwapOn: false}
     """

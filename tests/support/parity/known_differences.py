@@ -18,9 +18,9 @@ _STARTUP = {
 _SHUTDOWN = "the API server drains its clients before it exits, instead of being killed after 30 s of open watches"
 
 _VERIFIED = "the cluster CA signs the kubelets' serving certificates, and the API server verifies them"
-_GRACE_PERIODS = dict.fromkeys(
+_KUBELET_DEFAULTS = dict.fromkeys(
     ("shutdownGracePeriod", "shutdownGracePeriodCriticalPods"), "the kubelet stops its pods before the host shuts down"
-)
+) | {"podPidsLimit": "one pod cannot take all process IDs of its node"}
 
 _RESTARTED = {
     (component, "/metadata/annotations"): "a changed kubeconfig recreates the pod; kubeadm needs a manual restart"
@@ -47,10 +47,10 @@ EVERY_VERSION: dict[tuple[str, str], str] = {
     ("kube-apiserver", "/container/args/shutdown-delay-duration"): _SHUTDOWN,
     ("kube-apiserver", "/container/args/shutdown-send-retry-after"): _SHUTDOWN,
     ("kube-apiserver", "/container/args/shutdown-watch-termination-grace-period"): _SHUTDOWN,
-    **{("kubelet", f"/{field}"): reason for field, reason in _GRACE_PERIODS.items()},
+    **{("kubelet", f"/{field}"): reason for field, reason in _KUBELET_DEFAULTS.items()},
     **{
         ("object ConfigMap kubelet-config", f"/data/kubelet/{field}"): reason
-        for field, reason in {"serverTLSBootstrap": _VERIFIED, **_GRACE_PERIODS}.items()
+        for field, reason in {"serverTLSBootstrap": _VERIFIED, **_KUBELET_DEFAULTS}.items()
     },
     ("object ClusterRoleBinding kubeadm:cluster-admins", ""): "kubeadm creates it outside its dry run",
     ("kube-controller-manager", "/container/args/allocate-node-cidrs"): (

@@ -34,6 +34,7 @@ def test_only_explicit_settings_are_adopted() -> None:
         "failSwapOn": False,
         "cgroupDriver": "cgroupfs",
         "shutdownGracePeriod": "0s",
+        "podPidsLimit": -1,
         "systemReserved": {},
     }
     assert file.kube_proxy == {"mode": "ipvs", "clusterCIDR": "", "conntrack": {"maxPerCore": 0}}

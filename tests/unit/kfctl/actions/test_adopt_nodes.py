@@ -59,7 +59,7 @@ def test_host_keeps_its_differences_and_flags() -> None:
         "--fail-swap-on=true --fail-swap-on=false --v=2",
         "--fail-swap-on=false --v=2",
     )
-    fields = {"evictionHard": {"a": "3"}, "eventRecordQPS": 0, "podPidsLimit": None, "failSwapOn": False}
+    fields = {"evictionHard": {"a": "3"}, "eventRecordQPS": 0, "podPidsLimit": -1, "failSwapOn": False}
     expected = HostKubelet({**fields, "resolvConf": "/etc/resolv.conf"}, {"node-labels": ("a=b", "c=d")})
     assert adopted.host_kubelet(common, files, "10.0.0.2") == expected
 

@@ -135,3 +135,8 @@ def test_worker_cannot_get_the_names_of_others(name: str, address: str, expected
     found = certificate(KUBELET_SERVING, cluster, Node(name, address, "worker", second_address="fd00::1"), peers)
     assert found is not None
     assert ((*found.dns_names, *found.ip_addresses), found.usages) == (expected, ("server",))
+
+
+@pytest.mark.parametrize(("fields", "limit"), [({}, 8192), ({"podPidsLimit": -1}, -1), ({"podPidsLimit": None}, None)])
+def test_the_processes_of_a_pod_are_limited_by_default(fields: dict[str, object], limit: int | None) -> None:
+    assert configuration(make_context(kubelet=fields)).get("podPidsLimit") == limit
