@@ -17,10 +17,11 @@ from kubefort.model.cluster import Taint
 from kubefort.model.spec import Node
 from kubefort.system.process import run
 from kubefort_coordinator.core.clients.kubernetes import drain
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError
+from kubefort_coordinator.core.clients.kubernetes.client import MERGE, ApiError
 from kubefort_coordinator.core.clients.kubernetes.install import install
 from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
 from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
+from kubefort_coordinator.features.host_failure.endpoints import removable_on
 from kubefort_coordinator.features.nodes import admission
 
 from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
@@ -364,3 +365,25 @@ async def test_every_impersonated_controller_may_create_pods(server: ApiServer) 
             assert await admission.check(server.client, [pod]) == ([], [])
 
     await eventually(admitted)
+
+
+async def test_pods_that_exceed_a_page_are_all_drained_and_taken_out_of_services(server: ApiServer) -> None:
+    (first,), api = await create_pods(server, "large", "db"), server.client
+    names = [f"large-{each:02}" for each in range(30)]
+    spec = {"nodeName": "crowded", "containers": [{"name": "a", "image": "a", "args": ["<" * 200_000]}]}
+    ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    for name in names:
+        metadata = {"name": name, "namespace": "large", "ownerReferences": first["metadata"]["ownerReferences"]}
+        await api.create_if_missing({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+        await api.request("PATCH", f"/api/v1/namespaces/large/pods/{name}/status", ready, MERGE)
+    pods = await drain.pods_of(api, "crowded")
+    assert [each["metadata"]["name"] for each in pods] == names
+    assert len(msgspec.json.encode(pods)) < 100_000
+    assert await admission.check(api, pods) == ([], [])
+    endpoints = [
+        {"addresses": ["10.0.0.1"], "nodeName": "crowded", "targetRef": {"name": names[-1]}},
+        {"addresses": ["10.0.0.2"], "nodeName": "other"},
+    ]
+    header = {"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4"}
+    await api.apply({**header, "metadata": {"name": "web", "namespace": "large"}, "endpoints": endpoints})
+    assert await removable_on(api, "crowded", ()) == pods[-1:]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+import itertools
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -72,3 +74,9 @@ async def fan_out(
         {name: failures[name] for name in names if name in failures},
         tuple(remaining),
     )
+
+
+def in_turns(items: Iterable[T], name: Callable[[T], str]) -> list[T]:
+    """Order items so that namespaces take turns, and none can use up a limit. `name` returns namespace/name."""
+    turns = defaultdict[str, Iterator[int]](itertools.count)
+    return sorted(items, key=lambda item: next(turns[name(item).partition("/")[0]]))

@@ -9,16 +9,17 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from urllib.parse import urlencode
 
+from kubefort.errors import Unavailable
 from kubefort.model.document import Object
 
 from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER, ApiError, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, SERVICE_NAME, object_path
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
+from kubefort_coordinator.core.util.fan_out import fan_out
 
 REASON = "KubefortHostUnreachable"
-AT_ONCE = 16
+AT_ONCE, NAMESPACE_S = 16, 3.0
 _STRATEGIC = "application/strategic-merge-patch+json"
 _NOT_PERSISTENT = {"name", "configMap", "csi", "downwardAPI", "emptyDir", "hostPath", "image", "projected", "secret"}
 """The fields of a volume that does not outlast its pod, or belongs to the node. Any other kind counts as persistent."""
@@ -46,12 +47,22 @@ def removable(pods: Iterable[Object], slices: Iterable[Object], silent: Collecti
 
 
 async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]) -> list[Object]:
-    """Return `removable` for a node. Raises the client's errors."""
-    cached = urlencode({"fieldSelector": f"spec.nodeName={node}", "resourceVersion": "0"})  # etcd would scan all pods
-    pods = (await api.request("GET", f"/api/v1/pods?{cached}")).get("items") or []
-    namespaces = {pod["metadata"]["namespace"] for pod in pods}
-    lists = await asyncio.gather(*(api.list("EndpointSlice", each, "discovery.k8s.io/v1") for each in namespaces))
-    return removable(pods, (each for found in lists for each in found), {node, *silent})
+    """Return `removable` for a node. Raises the client's errors.
+
+    A namespace whose EndpointSlices cannot be read within NAMESPACE_S is left to the node lifecycle controller.
+    """
+    pods, query = defaultdict[str, list[Object]](list), {"fieldSelector": f"spec.nodeName={node}"}
+    async for page in api.chunks("/api/v1/pods", query, reduce=True, cached=True):  # etcd would scan all pods
+        for pod in filter(pod_ready, page["items"]):
+            pods[pod["metadata"]["namespace"]].append(pod)
+
+    async def within_namespace(name: str) -> list[Object]:
+        return removable(pods[name], await api.list("EndpointSlice", name, "discovery.k8s.io/v1"), {node, *silent})
+
+    answers = await fan_out(pods, within_namespace, timeout=NAMESPACE_S)
+    if answers.failures and not answers.results:
+        raise Unavailable(f"cannot read the EndpointSlices for the pods of {node}")
+    return [pod for found in answers.results.values() for pod in found]
 
 
 async def remove(api: KubernetesClient, pods: Sequence[Object], message: str) -> list[Object]:

@@ -16,7 +16,8 @@ from kubefort.model.document import Object
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, Refusal
 from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name
-from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.clients.kubernetes.large import IS_OUTLINE
+from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 
 _WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")
 TIMEOUT_S = 35.0
@@ -76,7 +77,7 @@ async def check(api: KubernetesClient, pods: Iterable[Object], total_s: float | 
     """Try one replacement for each workload of these `replaceable` pods, for at most `total_s` seconds."""
     groups, api.timeout = grouped(pods), TIMEOUT_S
     answers = await fan_out(
-        groups, lambda name: _try(api, groups[name][0]), timeout=None, at_once=AT_ONCE, total=total_s
+        in_turns(groups, str), lambda name: _try(api, groups[name][0]), timeout=None, at_once=AT_ONCE, total=total_s
     )
     errors = {name: error.message for name, error in answers.failures.items() if isinstance(error, KubefortError)}
     return Verdicts(
@@ -103,6 +104,10 @@ def replacement(pod: Object, template: Object | None) -> Object:
 
 async def _try(api: KubernetesClient, pod: Object) -> Refusal | None:
     owner, template = controller(pod), None
+    if IS_OUTLINE in pod:
+        if (whole := await api.get("Pod", pod["metadata"]["name"], pod["metadata"]["namespace"])) is None:
+            return None
+        pod = whole
     if account := _CONTROLLERS.get((owner.get("apiVersion", ""), owner["kind"]), ""):
         found = await api.get(owner["kind"], owner["name"], pod["metadata"]["namespace"], owner["apiVersion"])
         template = (found or {}).get("spec", {}).get("template")

@@ -18,7 +18,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.phases.cordon import is_only_node
-from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 from kubefort_coordinator.core.util.text import first_lines, format_names
 from kubefort_coordinator.features.nodes import admission
 
@@ -81,6 +81,7 @@ async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> l
     end = clock() + total_s
     stays = step.maintenance and await within(total_s, is_only_node(coordinator))
     pods, is_complete = await _read_pods(api, step.hosts, (end - clock()) / 2)
+    pods = in_turns(pods, drain.full_name)
     evicted = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
     recreated = [] if settings.ignore_admission_errors else pods if step.maintenance else evicted
     verdicts, (refused, unknown) = await asyncio.gather(
@@ -109,21 +110,17 @@ async def _read_pods(api: KubernetesClient, hosts: Collection[str], seconds: flo
         async with asyncio.timeout(seconds):
             if len(names) <= FEW_HOSTS:
                 for name in hosts:
-                    found += map(_small, await api.list("Pod", fields=f"spec.nodeName={name}"))
+                    found += await api.list("Pod", fields=f"spec.nodeName={name}")
                 return found, True
             async for page in api.pages("Pod"):
                 if seen >= MAX_PODS:
                     return found, False
-                found += (_small(pod) for pod in page if pod["spec"].get("nodeName") in names)
+                found += (pod for pod in page if pod["spec"].get("nodeName") in names)
                 seen += len(page)
             return found, True
     if not found:
         raise TimeoutError
     return found, False
-
-
-def _small(pod: Object) -> Object:
-    return {**pod, "metadata": {key: value for key, value in pod["metadata"].items() if key != "managedFields"}}
 
 
 def _lost(pods: Iterable[Object], settings: DrainSettings) -> Iterator[str]:
@@ -152,7 +149,7 @@ async def _try_evictions(
         return "" if refusal is None or await admission.is_inconclusive(api, refusal) else refusal.message
 
     groups = admission.grouped(pods, alike)
-    answers = await fan_out(groups, attempt, timeout=None, at_once=drain.AT_ONCE, total=total_s)
+    answers = await fan_out(in_turns(groups, str), attempt, timeout=None, at_once=drain.AT_ONCE, total=total_s)
     refused = _by_reason((groups[name], why) for name, why in answers.results.items() if why)
     return refused, [pod for name in (*answers.failures, *answers.not_asked) for pod in groups[name]]
 

@@ -10,7 +10,8 @@ import asyncio
 import builtins
 import contextlib
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -18,7 +19,7 @@ from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.document import Object
 from kubefort.model.text import abridged, one_line, printable
 
-from kubefort_coordinator.core.clients.kubernetes import http
+from kubefort_coordinator.core.clients.kubernetes import http, large
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, Kind, group_path, object_path
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse, with_printable_status
 
@@ -29,7 +30,7 @@ APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
 _METADATA = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1,application/json"
 _TABLE = "application/json;as=Table;g=meta.k8s.io;v=v1"
-_PAGE = 500
+_PAGE, PAGE_BYTES = 500, 8 * 1024 * 1024
 _BUSY = {429, 500, 502, 503, 504}
 _NO_VERDICT = ("ServerTimeout", "ServiceUnavailable", "Timeout", "Unauthorized")
 _BUDGET = "DisruptionBudget"
@@ -115,6 +116,7 @@ class KubernetesClient:
         content_type: str = "application/json",
         accept: str = "application/json",
         user: str = "",
+        max_bytes: int | None = None,
     ) -> T:
         """Return the result of `read` for the first response for which it does not raise Unavailable."""
         if self._before and method != "GET":
@@ -134,8 +136,11 @@ class KubernetesClient:
                     accept,
                     self._connections,
                     user,
+                    max_bytes,
                 )
-                found = read(server, response)
+                found = await large.decoded(response.body, partial(read, server, response))
+            except http.TooLarge:
+                raise
             except Unavailable as error:
                 failure = failure if isinstance(failure, (Unexplained, TimedOut)) else error
                 continue
@@ -231,7 +236,10 @@ class KubernetesClient:
     async def list(
         self, kind: str, namespace: str = "", api_version: str = "v1", labels: str = "", fields: str = ""
     ) -> list[Object]:
-        """List the objects of a kind, by default in all namespaces. `labels` and `fields` are selectors."""
+        """List the objects of a kind, by default in all namespaces. `labels` and `fields` are selectors.
+
+        No object is left out, but pods and workloads are `large.reduced`.
+        """
         return [each async for page in self.pages(kind, namespace, api_version, labels, fields) for each in page]
 
     async def pages(
@@ -239,15 +247,39 @@ class KubernetesClient:
     ) -> AsyncIterator[Sequence[Object]]:
         """Yield the objects of `list` in pages of at most 500, so that the caller need not hold them all in memory."""
         path = object_path(api_version, await self._kind(api_version, kind), namespace)
-        query = {"limit": str(_PAGE)} | ({"labelSelector": labels} if labels else {})
-        query |= {"fieldSelector": fields} if fields else {}
-        while True:
-            page = await self.request("GET", f"{path}?{urlencode(query)}")
+        query = ({"labelSelector": labels} if labels else {}) | ({"fieldSelector": fields} if fields else {})
+        async for page in self.chunks(path, query, reduce=kind in large.OUTLINED_KINDS):
             yield page.get("items") or []
-            following = page.get("metadata", {}).get("continue", "")
-            if not following:
+
+    async def chunks(
+        self, path: str, query: Mapping[str, str], most: int = _PAGE, *, reduce: bool = False, cached: bool = False
+    ) -> AsyncIterator[Object]:
+        """Yield the responses to a list request. Each has one object, or at most `most` objects and PAGE_BYTES."""
+
+        def read(server: str, response: http.Response) -> tuple[Object, int]:
+            page = _document(server, response)
+            if reduce:
+                page["items"] = [large.reduced(each) for each in page.get("items") or ()]
+            return page, len(response.body)
+
+        limit, position = most, {"resourceVersion": "0"} if cached else {}
+        is_retry = False
+        while True:
+            target = f"{path}?{urlencode({'limit': limit, **query, **position})}"
+            try:
+                page, size = await self._send(read, "GET", target, max_bytes=PAGE_BYTES if limit > 1 else None)
+            except (http.TooLarge, TimedOut) as error:  # a server may encode a whole page before it sends any of it
+                if limit == 1 or (isinstance(error, TimedOut) and is_retry):
+                    raise
+                limit, is_retry = max(1, limit // 10), True
+                position.pop("resourceVersion", None)  # the cache ignores the limit
+                continue
+            yield page
+            if not (following := page.get("metadata", {}).get("continue")):
                 return
-            query["continue"] = following
+            position, is_retry = {"continue": following}, False
+            if size < PAGE_BYTES / 2:
+                limit = min(most, 2 * limit)
 
     async def apply(self, wanted: Object, manager: str = FIELD_MANAGER) -> Object:
         """Create or update an object of any kind with a forced server-side apply, as the field manager `manager`."""

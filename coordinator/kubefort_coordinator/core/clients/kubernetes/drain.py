@@ -13,7 +13,7 @@ from kubefort.model.operation import DrainSettings
 from kubefort.model.text import quoted
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 
 AT_ONCE = 8
 _MIRROR = "kubernetes.io/config.mirror"
@@ -122,7 +122,7 @@ async def evict(kubernetes: KubernetesClient, pods: Sequence[Object]) -> list[st
         except KubefortError as error:
             return error.message
 
-    refused = (await fan_out(names, request, timeout=None, at_once=AT_ONCE)).results
+    refused = (await fan_out(in_turns(names, str), request, timeout=None, at_once=AT_ONCE)).results
     waits = [f"pod {name} to be evicted ({why})" for name, why in refused.items() if why]
     return waits + [f"pod {name} to terminate" for name in map(full_name, pods) if not refused.get(name)]
 

@@ -33,7 +33,7 @@ logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request
 
 IDLE_S = 30.0
 """Well below the 90 seconds after which the API server closes an idle connection."""
-MAX_RESPONSE_BYTES = 256 * 1024 * 1024
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 MAX_LINE_BYTES = 16 * 1024 * 1024
 # A watch is silent most of the time. These options notice within 8 s that its server has lost power.
 _KEEPALIVE = (
@@ -46,6 +46,10 @@ _KEEPALIVE = (
 _HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity", "User-Agent": "kubefort-coordinator"}
 
 _Peer = tuple[ssl.SSLContext, str]
+
+
+class TooLarge(Unavailable):
+    """A response exceeds its limit. Every server would send the same."""
 
 
 @dataclass(frozen=True)
@@ -119,6 +123,7 @@ async def request(
     accept: str = "application/json",
     connections: Connections | None = None,
     user: str = "",
+    max_bytes: int | None = None,
 ) -> Response:
     """Send one request to `server` ("https://host:port") and read the whole response, whatever its status code.
 
@@ -133,8 +138,8 @@ async def request(
         async with _open(client, server, method, path, body, headers) as response:
             chunks: list[bytes] = []
             async for chunk in response.aiter_raw():
-                if response.num_bytes_downloaded > MAX_RESPONSE_BYTES:
-                    raise Unavailable(f"the response from {server} exceeds the limit of {MAX_RESPONSE_BYTES} bytes")
+                if response.num_bytes_downloaded > (limit := max_bytes or MAX_RESPONSE_BYTES):
+                    raise TooLarge(f"the response from {server} exceeds the limit of {limit} bytes")
                 chunks.append(chunk)
         pool.keep(peer, client)
         return Response(response.status_code, b"".join(chunks))
@@ -165,13 +170,15 @@ async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float)
             connection = response.extensions["network_stream"].get_extra_info("socket")
             for option in _KEEPALIVE:
                 connection.setsockopt(*option)
-            rest = b""
+            line = bytearray()
             async for chunk in response.aiter_raw():
-                *complete, rest = (rest + chunk).split(b"\n")
-                if len(rest) > MAX_LINE_BYTES:
-                    raise Unavailable(f"a line from {server} exceeds the limit of {MAX_LINE_BYTES} bytes")
-                for line in complete:
-                    yield line
+                *ends, rest = chunk.split(b"\n")
+                for end in ends:
+                    yield bytes(line + end)
+                    line.clear()
+                line += rest
+                if len(line) > MAX_LINE_BYTES:
+                    raise TooLarge(f"a line from {server} exceeds the limit of {MAX_LINE_BYTES} bytes")
     except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
         raise Unavailable(f"request to {server} failed: {_describe(error)}") from error
 

@@ -12,7 +12,7 @@ from kubefort.model.text import one_line
 
 MAX_TEXT = 1 << 16
 _ESCAPE = re.compile(rb'\\[^"]')
-_TOKEN = re.compile(rb'"(?:[^"\\]|\\.)*"|[][{}]')
+_TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[][{}]')
 _MAX_DEPTH = 100
 
 

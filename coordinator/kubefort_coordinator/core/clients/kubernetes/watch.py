@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Generic, TypeVar
 from urllib.parse import urlencode
 
@@ -13,6 +14,7 @@ from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import backoff, within
 
+from kubefort_coordinator.core.clients.kubernetes import large
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse
 
@@ -75,18 +77,13 @@ class Mirror(Generic[T]):
 
     async def _list(self, api: KubernetesClient) -> None:
         items: dict[str, T] = {}
-        query = {**self._query, "limit": str(PAGE)}
-        while True:
-            page = await api.request("GET", f"{self._path}?{urlencode(query)}")
+        async for page in api.chunks(self._path, self._query, PAGE):
             for each in page.get("items") or ():
                 if (summary := self._summarize(each)) is not None:
                     items[key_of(each)] = summary
             metadata = page.get("metadata") or {}
             if not metadata.get("resourceVersion"):  # an empty response must not pass for an empty collection
                 raise Unavailable(f"the list of {self._path} has no resource version")
-            if not metadata.get("continue"):
-                break
-            query["continue"] = metadata["continue"]
         self.items, self._version, self.error = items, metadata["resourceVersion"], ""
         self._changed()
 
@@ -111,7 +108,7 @@ class Mirror(Generic[T]):
         async with contextlib.aclosing(api.lines(server, path)) as lines:
             async for line in lines:
                 try:
-                    event = parse(line)
+                    event = await large.decoded(line, partial(parse, line))
                     kind, found = event["type"], event["object"]
                 except (ValueError, KeyError, TypeError) as error:
                     raise Unavailable(f"{server} sent an invalid watch event") from error

@@ -1,0 +1,52 @@
+"""Large objects are listed in small pages and kept as outlines, and none is left out."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from urllib.parse import parse_qsl
+
+import pytest
+from kubefort.errors import TimedOut
+from kubefort.model.operation import DrainSettings
+from kubefort_coordinator.core.clients.kubernetes import client, drain, http, large, workloads
+
+BULK = "x" * 100_000
+
+
+def pod(name: str) -> dict[str, Any]:
+    owners = [*[{"kind": "Other"}] * 200, {"kind": "ReplicaSet", "controller": True}]
+    spec = {"containers": [{"args": [BULK]}], "volumes": [{"emptyDir": {}}]}
+    return {"metadata": {"name": name, "namespace": "shop", "ownerReferences": owners}, "spec": spec}
+
+
+@pytest.mark.parametrize("slow", [False, True])
+async def test_a_drain_sees_every_large_pod(monkeypatch: pytest.MonkeyPatch, slow: bool) -> None:
+    names, limits = [*map(str, range(500))], []
+
+    async def request(_: object, server: str, method: str, path: str, *more: Any) -> http.Response:
+        query = dict(parse_qsl(path.partition("?")[2]))
+        start, limit = int(query.get("continue", 0)), int(query["limit"])
+        limits.append(limit)
+        if limit * len(BULK) > more[-1]:
+            raise TimedOut("slow") if slow and limit > 100 else http.TooLarge("large")
+        metadata = {"continue": str(start + limit)} if start + limit < len(names) else {}
+        page = {"items": [*map(pod, names[start : start + limit])], "metadata": metadata}
+        return http.Response(200, json.dumps(page).encode())
+
+    monkeypatch.setattr(client, "PAGE_BYTES", 8 * len(BULK))
+    monkeypatch.setattr(http, "client_context", lambda *_: None)
+    monkeypatch.setattr(http, "request", request)
+    pods = await drain.pods_of(client.KubernetesClient(["https://one:6443"], b"", b"", b""), "w-1")
+    assert [each["metadata"]["name"] for each in pods] == names
+    assert limits == [500, 50, *[5] * 100]
+    assert len(json.dumps(pods)) < 500 * len(pods)
+    assert drain.eviction_blocker(pods[0], DrainSettings())
+    assert not drain.eviction_blocker(pods[0], DrainSettings(delete_emptydir_data=True))
+
+
+def test_a_large_workload_is_counted_and_restarted_only_once() -> None:
+    annotations = {**{f"a{each}": "" for each in range(10_000)}, workloads.KEYS: "mark"}
+    spec = {"replicas": 3, "template": {"metadata": {"annotations": annotations}}}
+    found = large.reduced({"metadata": {}, "spec": spec, "status": {"readyReplicas": 2}})
+    assert (found[large.IS_OUTLINE], workloads.counts(found), workloads.restart(found, "mark")) == (True, (2, 3), {})
