@@ -6,8 +6,10 @@ older backup, so a Service keeps an address that is in both, then one that is in
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 from kubefort.model.health import Problem, Reason
 from kubefort.model.service_addresses import (
@@ -20,8 +22,13 @@ from kubefort.model.service_addresses import (
     usable_addresses,
 )
 
-from kubefort_coordinator.features.service_addresses.client import Service
+from kubefort_coordinator.features.service_addresses.client import MAX_SHARED_PORTS, Service
 from kubefort_coordinator.features.service_addresses.progress import problem
+
+MAX_SHARING = 100
+"""No further Service gets an address that this many have, because the specs of its nodes list them all."""
+MAX_TRIED = 8
+"""A Service tries this many of the addresses with its sharing key, and then takes a free one."""
 
 
 @dataclass
@@ -140,23 +147,47 @@ class _Want:
         return [family for family in self.service.families if family not in self.got]
 
 
-def _why_not_shared(one: _Want, other: _Want, address: str) -> str:
-    """Return why two Services cannot share an address, or "" if they can.
+class _Owners:
+    """The Services that have one address, with totals, so that a further one is not compared with each of them."""
 
-    Both must ask for it, or a tenant could open ports on another's address. With Local, one node must suit both.
-    """
-    first, second = one.service, other.service
-    neighbours = first.namespace == second.namespace
-    same_request = neighbours and address in one.requests.values() and address in other.requests.values()
-    if not same_request and not (first.sharing_key and first.sharing_key == second.sharing_key):
-        return f"to share it, give both the annotation {SHARING_ANNOTATION} with the same value"
-    if not first.ports.isdisjoint(second.ports):
-        protocol, port = min(first.ports & second.ports)
-        return f"both have the port {port}/{protocol}"
-    same_pods = neighbours and first.selector and first.selector == second.selector
-    if first.local != second.local or (first.local and not same_pods):
-        return "to share it, both need the same externalTrafficPolicy, and with Local the same namespace and selector"
-    return ""
+    def __init__(self, address: str) -> None:
+        self.services: list[Service] = []
+        self._address = address
+        self._ports: set[tuple[str, int]] = set()
+        self._by_key, self._by_request, self._by_both = Counter[str](), Counter[str](), Counter[tuple[str, str]]()
+
+    def add(self, want: _Want) -> None:
+        service, requests = want.service, self._address in want.requests.values()
+        self.services.append(service)
+        self._ports |= service.ports
+        self._by_request[service.namespace] += requests
+        if service.sharing_key:
+            self._by_key[service.sharing_key] += 1
+            self._by_both[service.namespace, service.sharing_key] += requests
+
+    def sharing_blocker(self, want: _Want) -> str:
+        """Return why a Service cannot share the address, or "" if it can.
+
+        Each owner must have its sharing key, or request the address from the same namespace. Otherwise a tenant could
+        open ports on another's address. With Local, one node must suit all.
+        """
+        new, first = want.service, self.services[0]
+        consenting = self._by_key[new.sharing_key]
+        if self._address in want.requests.values():
+            consenting += self._by_request[new.namespace] - self._by_both[new.namespace, new.sharing_key]
+        if consenting < len(self.services):
+            return f"to share it, give both the annotation {SHARING_ANNOTATION} with the same value"
+        if max(len(new.ports), len(first.ports)) > MAX_SHARED_PORTS:
+            return f"a Service with more than {MAX_SHARED_PORTS} ports cannot share an address"
+        if common := new.ports & self._ports:
+            protocol, port = min(common)
+            return f"both have the port {port}/{protocol}"
+        same_pods = new.namespace == first.namespace and new.selector and new.selector == first.selector
+        if new.local != first.local or (new.local and not same_pods):
+            return (
+                "to share it, both need the same externalTrafficPolicy, and with Local the same namespace and selector"
+            )
+        return ""
 
 
 class _Allocator:
@@ -172,7 +203,7 @@ class _Allocator:
         self._pools, self._usable, self._recorded, self._foreign = pools, usable, recorded, foreign
         self._automatic = [name for name, pool in pools.items() if pool.auto_assign]
         self._free = dict(usable)
-        self._owners: dict[str, list[_Want]] = {}
+        self._owners: dict[str, _Owners] = {}
         self._by_sharing_key: dict[tuple[str, int], dict[str, None]] = {}
         self._families = {(name, _family(address)) for address, name in usable.items()}
         self._unrequested: dict[tuple[str, int], list[str]] = {key: [] for key in self._families}
@@ -197,7 +228,7 @@ class _Allocator:
             result.problems += self._complete(want)
             got = (want.got[family] for family in want.service.families if family in want.got)
             result.addresses[want.service.key] = tuple(got)
-        result.owners = {address: [each.service for each in owners] for address, owners in self._owners.items()}
+        result.owners = {address: owners.services for address, owners in self._owners.items()}
 
     def _take(self, want: _Want, addresses: Iterable[str]) -> None:
         for address in addresses:
@@ -205,7 +236,7 @@ class _Allocator:
             if family in want.missing and want.requests.get(family, address) == address and self._fits(want, address):
                 want.got[family] = address
                 self._free.pop(address, None)
-                self._owners.setdefault(address, []).append(want)
+                self._owners.setdefault(address, _Owners(address)).add(want)
                 if want.service.sharing_key:
                     self._by_sharing_key.setdefault((want.service.sharing_key, family), {})[address] = None
 
@@ -219,7 +250,7 @@ class _Allocator:
         return name is not None and (want.service.pool == name or want.service.pool not in self._pools)
 
     def _objection(self, want: _Want, address: str) -> str:
-        return next(filter(None, (_why_not_shared(want, each, address) for each in self._owners.get(address, ()))), "")
+        return self._owners[address].sharing_blocker(want) if address in self._owners else ""
 
     def _complete(self, want: _Want) -> Iterator[Problem]:
         """Give a Service the addresses that it lacks. With RequireDualStack, it gets all of them or none."""
@@ -229,6 +260,10 @@ class _Allocator:
             yield problem(service.key, Reason.UNKNOWN_POOL, f"{message}; expected one of {', '.join(self._pools)}")
             return
         chosen = {family: want.requests.get(family) or self._next(want, family) for family in want.missing}
+        for each in chosen.values():
+            if each in self._owners and len(self._owners[each].services) >= MAX_SHARING:
+                yield problem(service.key, Reason.ADDRESS_IN_USE, f"at most {MAX_SHARING} Services can share {each}")
+                return
         failed = [family for family, address in chosen.items() if not self._fits(want, address)]
         if not (failed and service.needs_all):
             self._take(want, chosen.values())
@@ -251,7 +286,7 @@ class _Allocator:
 
     def _next(self, want: _Want, family: int) -> str:
         """Return an address that the Service can share, or the first free one that no Service requests, or ""."""
-        for address in self._by_sharing_key.get((want.service.sharing_key, family), ()):
+        for address in islice(self._by_sharing_key.get((want.service.sharing_key, family), ()), MAX_TRIED):
             if self._fits(want, address):
                 return address
         for name in [want.service.pool] if want.service.pool else self._automatic:

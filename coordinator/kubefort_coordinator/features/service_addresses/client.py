@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
+from collections.abc import Hashable
 from dataclasses import dataclass
 
 from kubefort.model.document import Object
@@ -31,7 +32,7 @@ _SHARING = (SHARING_ANNOTATION, "metallb.io/allow-shared-ip", "metallb.universe.
 _CLAIMS = ("metallb.io/", "metallb.universe.tf/", "kube-vip.io/vipHost")
 """The prefixes of annotations that give a Service to another load balancer, unless they are in the lists above."""
 _UNPROXIED = ("service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless")
-_MAX_TEXT, _MAX_INGRESS = 200, 16
+_MAX_TEXT, _MAX_INGRESS, MAX_SHARED_PORTS = 200, 16, 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +48,8 @@ class Service:
         requested, requested_ip: The annotation and spec.loadBalancerIP, not validated.
         requested_in: The name of that annotation, which can be another load balancer's.
         sharing_key: Services with the same key may share an address.
-        ports: Each as protocol and number.
-        selector: The labels of its pods.
+        ports: Each as protocol and number. Cut off at one more than MAX_SHARED_PORTS.
+        selector: A hash of the labels of its pods, or None.
         local: Whether externalTrafficPolicy is Local.
         ingress: The addresses in the status. An entry that has only a host name is "".
         own_status: Whether Kubefort wrote that status.
@@ -70,7 +71,7 @@ class Service:
     requested_in: str = ADDRESSES_ANNOTATION
     sharing_key: str = ""
     ports: frozenset[tuple[str, int]] = frozenset()
-    selector: frozenset[tuple[str, str]] = frozenset()
+    selector: Hashable = None
     local: bool = False
     health_check_node_port: int = 0
     ingress: tuple[str, ...] = ()
@@ -117,6 +118,7 @@ def service_of(found: Object) -> Service | None:
         return None
     annotations = metadata.get("annotations") or {}
     families = spec.get("ipFamilies") or ("IPv4",)  # a Service that has become an ExternalName has none
+    ports = (spec.get("ports") or ())[: MAX_SHARED_PORTS + 1]
     local = spec.get("externalTrafficPolicy") == "Local"
     requested_in = next((name for name in _REQUESTS if annotations.get(name, "").strip()), ADDRESSES_ANNOTATION)
     claims = (name for name in sorted(annotations) if name.startswith(_CLAIMS) and name not in _REQUESTS + _SHARING)
@@ -133,8 +135,8 @@ def service_of(found: Object) -> Service | None:
         requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
         requested_in=requested_in,
         sharing_key=next(filter(None, map(annotations.get, _SHARING)), "")[:_MAX_TEXT],
-        ports=frozenset((each.get("protocol", "TCP"), each["port"]) for each in spec.get("ports") or ()),
-        selector=frozenset((spec.get("selector") or {}).items()),
+        ports=frozenset((each.get("protocol", "TCP"), each["port"]) for each in ports),
+        selector=hash(frozenset(spec["selector"].items())) if spec.get("selector") else None,
         local=local,
         health_check_node_port=spec.get("healthCheckNodePort", 0) if local else 0,
         ingress=tuple(_canonical(each.get("ip", "")) for each in ingress[:_MAX_INGRESS]),

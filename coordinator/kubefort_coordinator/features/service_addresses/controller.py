@@ -23,6 +23,7 @@ from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.service_addresses import client as api
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.client import Endpoints, Service
@@ -207,7 +208,7 @@ class Addresses(Controller):
             return ""
         client, refused = self._coordinator.kubernetes(), ""
         known, current = self._statuses, {*self._statuses}
-        for service, addresses in todo:
+        for service, addresses in in_turns(todo, lambda each: each[0].key):
             if known is not self._statuses:
                 known, current = self._statuses, {*self._statuses}
             if (service, addresses) not in current:  # a later pass has decided otherwise
@@ -235,7 +236,7 @@ class Addresses(Controller):
         todo = [
             (service, problem) for service, problem in self._events if (service.uid, problem) not in self._announced
         ]
-        for service, problem in todo[:EVENTS_PER_PASS]:
+        for service, problem in in_turns(todo, lambda each: each[0].key)[:EVENTS_PER_PASS]:
             await _event(self._coordinator.kubernetes(), service, problem.reason, problem.message, warning=True)
             self._announced[service.uid, problem] = now
         if len(todo) > EVENTS_PER_PASS:

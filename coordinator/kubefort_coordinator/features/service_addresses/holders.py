@@ -16,6 +16,7 @@ from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress, problem
 
 SETTLE_S = 10.0
@@ -178,7 +179,8 @@ def problems(coordinator: Coordinator) -> tuple[Problem, ...]:
     if progress.error:
         message, todo = "changes to Services of type LoadBalancer are not applied", (fixes.logs("kube-apiserver"),)
         found.append(Problem(Reason.SERVICES_NOT_WATCHED, message, progress.error, todo, severity="warning"))
-    every = sorted((*faults(coordinator), *progress.problems), key=lambda each: each.severity != "error")
+    every = in_turns((*faults(coordinator), *progress.problems), lambda each: each.subject)
+    every.sort(key=lambda each: each.severity != "error")
     found += (replace(each, message=f"Service {each.subject}: {each.message}") for each in every[:MAX_PROBLEMS])
     if (more := len(every) - MAX_PROBLEMS) > 0:
         found[-1] = replace(found[-1], detail=f"{more} more problems of Services are not shown")

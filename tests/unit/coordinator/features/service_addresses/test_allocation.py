@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kubefort.model.health import Reason
 from kubefort.model.service_addresses import ADDRESSES_ANNOTATION, DEFAULT_CLASS, ServiceLoadBalancer
+from kubefort_coordinator.features.service_addresses import allocation
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import Service, service_of
 
@@ -207,3 +209,26 @@ def test_addresses_are_unique_in_the_pool_and_kept(services: list[Service], reco
     ]
     again = allocate(POOL, written, owners, (C,)).addresses
     assert all(address in again[key] for key, addresses in first.items() for address in addresses)
+
+
+def sharing(number: int, port: int, **fields: Any) -> Service:
+    return Service(f"a/{number:04}", sharing_key="key", ports=frozenset({("TCP", port)}), **fields)
+
+
+def test_the_services_on_one_address_are_limited_and_leave_the_others_free() -> None:
+    found = allocate(POOL, [*(sharing(each, each) for each in range(2000)), Service("b/web")], {}, ())
+    assert (len(found.owners[A]), found.addresses["b/web"]) == (allocation.MAX_SHARING, (B,))
+    assert [each.reason for each in found.problems] == [Reason.ADDRESS_IN_USE] * (2000 - allocation.MAX_SHARING)
+
+
+def test_assigned_addresses_stay_beyond_the_limit() -> None:
+    found = allocate(POOL, [sharing(each, each, ingress=(A,)) for each in range(2000)], {}, ())
+    assert (len(found.owners[A]), found.problems) == (2000, [])
+
+
+@pytest.mark.parametrize("ports", [1, 2000])
+def test_the_work_for_one_sharing_key_is_linear(ports: int) -> None:
+    services, real = [sharing(each, each % ports) for each in range(2000)], allocation._Owners.sharing_blocker
+    with mock.patch.object(allocation._Owners, "sharing_blocker", autospec=True, side_effect=real) as compare:
+        allocate(ServiceLoadBalancer(("10.0.0.1-10.0.0.200",)), services, {}, ())
+    assert compare.call_count <= allocation.MAX_TRIED * len(services)
