@@ -8,6 +8,7 @@ from typing import ClassVar, Literal
 from kubefort.model.document import Object
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 
@@ -28,15 +29,16 @@ class ReencryptSecrets(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
-        for secret in await kubernetes.list("Secret"):
-            await patch_secret(kubernetes, secret["metadata"], {})
+        for name in [full_name(each) async for page in kubernetes.pages("Secret") for each in page]:
+            await patch_secret(kubernetes, name, {})
         return DONE
 
 
-async def patch_secret(kubernetes: KubernetesClient, metadata: Object, patch: Object) -> None:
-    """Patch a Secret, unless it has been deleted in the meantime."""
+async def patch_secret(kubernetes: KubernetesClient, secret: str, patch: Object) -> None:
+    """Patch the Secret namespace/name, unless it has been deleted in the meantime."""
+    namespace, _, name = secret.partition("/")
     try:
-        await kubernetes.patch("Secret", metadata["name"], patch, metadata["namespace"])
+        await kubernetes.patch("Secret", name, patch, namespace)
     except ApiError as error:
         if error.code != 404:
             raise

@@ -4,19 +4,38 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import ClassVar
 
+from kubefort.model.document import Object
+
 from kubefort_coordinator.core.checks import clocks
+from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.certificates.old_keys import patch_secret
 
 MAX_CONCURRENT = 5
 """The maximum number of workloads that restart concurrently."""
 
 TOKENS = "type=kubernetes.io/service-account-token"
+
+
+async def _mutable(coordinator: Coordinator, kind: str, fields: str) -> AsyncIterator[Object]:
+    """Yield the objects that can be updated, and report the others, for which a rotation would wait forever."""
+    skipped = []
+    async for page in coordinator.kubernetes().pages(kind, fields=fields):
+        for each in page:
+            if each.get("immutable"):
+                skipped.append(full_name(each))
+            else:
+                yield each
+    if skipped:
+        message = f"immutable {kind}s keep the old keys until they are recreated: {format_names(skipped)}"
+        coordinator.events.warn_rarely("", f"{kind}NotRotated", message)
 
 
 @dataclass(frozen=True)
@@ -30,17 +49,16 @@ class PublishCABundle(Phase):
         return "Wait for the CA bundle to reach every namespace"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        wanted, kubernetes = coordinator.credentials.ca("kubernetes").certificate, coordinator.kubernetes()
-        maps = await kubernetes.list("ConfigMap", fields="metadata.name=kube-root-ca.crt")
+        wanted = coordinator.credentials.ca("kubernetes").certificate
         waits = [
             f"kube-root-ca.crt in {each['metadata']['namespace']}"
-            for each in maps
+            async for each in _mutable(coordinator, "ConfigMap", "metadata.name=kube-root-ca.crt")
             if (each.get("data") or {}).get("ca.crt", "").strip() != wanted.strip()
         ]
         encoded = base64.b64encode(wanted.encode()).decode()
         waits += [
             f"the Secret {each['metadata']['name']} in {each['metadata']['namespace']}"
-            for each in await kubernetes.list("Secret", fields=TOKENS)
+            async for each in _mutable(coordinator, "Secret", TOKENS)
             if (each.get("data") or {}).get("ca.crt") != encoded
         ]
         return wait_for_all([f"{each} to contain the CA bundle" for each in waits], 2.0)
@@ -92,15 +110,15 @@ class RenewTokens(Phase):
         if rotation is None:
             return DONE
         stamp, waits = f"{rotation.done_at:.0f}", []
-        for secret in await kubernetes.list("Secret", fields=TOKENS):
-            metadata = secret["metadata"]
-            if (metadata.get("annotations") or {}).get(KEYS) != stamp:
+        async for secret in _mutable(coordinator, "Secret", TOKENS):
+            name = full_name(secret)
+            if (secret["metadata"].get("annotations") or {}).get(KEYS) != stamp:
                 patch = {"metadata": {"annotations": {KEYS: stamp}}, "data": {"token": None}}
-                await patch_secret(kubernetes, metadata, patch)
-                waits.append(metadata)
+                await patch_secret(kubernetes, name, patch)
+                waits.append(name)
             elif not (secret.get("data") or {}).get("token"):
-                waits.append(metadata)
-        return wait_for_all([f"a new token in the Secret {m['namespace']}/{m['name']}" for m in waits], 2.0)
+                waits.append(name)
+        return wait_for_all([f"a new token in the Secret {name}" for name in waits], 2.0)
 
 
 @dataclass(frozen=True)
