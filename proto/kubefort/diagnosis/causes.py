@@ -53,13 +53,13 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
     ),
     (Reason.ETCD_MEMBER_STOPPED, ""): _any(Reason.ETCD_QUORUM_LOST),
     (Reason.OPERATION_FAILED, "etcd-snapshot"): _any(Reason.ETCD_QUORUM_LOST),
-    (Reason.PODS_EVICTED, ""): _any(Reason.NODE_CONDITION),
+    (Reason.WORKLOADS_NOT_CHECKED, ""): _any(Reason.API_NOT_CHECKED, Reason.WEBHOOK_UNAVAILABLE),
     (Reason.HOST_CHECK_FAILED, findings.DISK_SPACE.id): ((Reason.NODE_CONDITION, "DiskPressure"),),
     (Reason.HOST_CHECK_FAILED, findings.FREE_MEMORY.id): ((Reason.NODE_CONDITION, "MemoryPressure"),),
 }
 """A symptom → the errors that explain it on their hosts. It has no cycle, so one error always remains."""
 
-_QUOTED = (Reason.PODS_EVICTED, Reason.HOST_CHECK_FAILED)
+_QUOTED = (Reason.HOST_CHECK_FAILED,)
 """Symptoms that say more than their cause, which therefore quotes them."""
 
 

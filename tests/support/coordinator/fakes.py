@@ -229,6 +229,8 @@ class FakeKubernetes:
             return self.check.list(kind, labels)
         if kind == "Node":
             return [await self._node(host.name) for host in self.coordinators[-1].hosts.members()]
+        if kind == "Namespace":
+            return [{"metadata": {"name": pod["metadata"]["namespace"]}} for pod in self.pods]
         if labels == "k8s-app=kube-proxy" and fields:
             node = self.nodes[fields.removeprefix("spec.nodeName=")]
             away = (node["metadata"].get("labels") or {}).get(OWN_PROXY) is not None
@@ -248,9 +250,10 @@ class FakeKubernetes:
         ]
 
     async def pages(
-        self, kind: str, api_version: str = "v1", fields: str = ""
+        self, kind: str, namespace: str = "", api_version: str = "v1", fields: str = ""
     ) -> AsyncIterator[Sequence[dict[str, Any]]]:
-        yield self.pods if kind == "Pod" else await self.list(kind)
+        pods = [pod for pod in self.pods if namespace in ("", pod["metadata"]["namespace"])]
+        yield pods if kind == "Pod" else await self.list(kind)
 
     async def patch(
         self, kind: str, name: str, patch: dict[str, Any], namespace: str = "", api_version: str = "v1"
@@ -303,10 +306,6 @@ class FakeKubernetes:
                 (each for each in self.objects if (each["kind"], each["metadata"]["name"]) == (kind, name)), None
             )
         return await self._node(name) if kind == "Node" else None
-
-    async def request(self, method: str, path: str) -> dict[str, Any]:
-        assert (method, path.partition("?")[0]) == ("GET", "/api/v1/events")
-        return {"items": await self.list("Event")}
 
     async def is_namespaced(self, api_version: str, kind: str) -> bool:
         return kind != "Namespace"

@@ -28,6 +28,7 @@ class AgentSession:
         disconnected_at: When the agent last disconnected, in monotonic seconds.
         last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
         latest_time: The latest time that the host's clock has shown in a report; see features.certificates.clock.
+        set_back_to: The time that the host's clock showed after it was last set back.
         source: The IP address from which the agent last connected.
         is_current: Whether `status` arrived after the agent last connected.
         refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
@@ -43,6 +44,7 @@ class AgentSession:
     connections: int = 0
     last_seen: float = 0.0
     latest_time: float = 0.0
+    set_back_to: float = 0.0
     status: NodeStatus | None = None
     source: str = ""
     is_current: bool = False
@@ -146,6 +148,8 @@ class AgentSessions:
         differs = (
             session.status is None or not session.is_current or _stable_fields(status) != _stable_fields(session.status)
         )
+        if session.status and status.facts.time < session.status.facts.time:
+            session.set_back_to = status.facts.time
         session.status, session.reports, session.is_current = status, session.reports + 1, True
         session.latest_time = max(session.latest_time, status.facts.time)
         session.saw(self._clock())

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from math import inf
+from collections.abc import Iterator
+from datetime import datetime
 
+from kubefort.model import fixes
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
+from kubefort.model.health import Problem, Reason
 from kubefort.pki import identity
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.phases import restart
 from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 15.0
-RESTART_INTERVAL_S = 600.0
-"""The least seconds between two restarts of the controller managers, which any host can cause with a false report."""
 CONTROLLER_MANAGER = "kube-controller-manager"
 
 
@@ -73,40 +73,39 @@ def correct_records(coordinator: Coordinator) -> None:
         coordinator.events.record("", "ClockSetBack", "recorded times were in the future, and were set to the present")
 
 
-def restart_controller_managers(coordinator: Coordinator) -> bool:
-    """Restart the controller managers if a node's clock was ahead and is right now. Return whether it was.
+def restarts_due(coordinator: Coordinator) -> Iterator[Problem]:
+    """Name the restarts that a corrected clock needs. Only its host says that it was ahead, so a person decides."""
+    members, control_planes = coordinator.hosts.members(), coordinator.hosts.control_planes()
+    for component, clocks_of, runs_on, effect in (
+        # A controller manager ignores a lease's renewals that are older than the latest one (kubernetes#113081).
+        (CONTROLLER_MANAGER, members, control_planes, "nodes can keep changing between Ready and NotReady"),
+        ("kubelet", control_planes, members, "pods can have service account tokens that are not yet valid"),
+    ):
+        restarted = min((_restarted_at(host, component, coordinator.clock()) for host in runs_on), default=0.0)
+        if names := tuple(host.name for host in clocks_of if _corrected_at(coordinator, host) > restarted):
+            message, todo = f"the clock of {format_names(names)} was set back", (fixes.kfctl("restart", component),)
+            yield Problem(Reason.CLOCK_SET_BACK, message, effect, todo, names, "warning", component)
 
-    A controller manager ignores each renewal of a node's lease that is older than the latest that it has seen. Until it
-    restarts or that time comes, it marks the node as NotReady again and again (kubernetes#113081).
-    """
-    corrected = {}
-    for host in coordinator.hosts.members():
-        session = coordinator.sessions.session(host.name)
-        time = session.status.facts.time if session.status else 0.0
-        if time and session.latest_time - time > MAX_CLOCK_SKEW_S >= abs(time - session.last_seen):
-            corrected[host.name] = session
-    if not corrected or coordinator.hosts.are_busy():
-        return False
-    with coordinator.publisher.transaction():
-        for host in coordinator.hosts.control_planes():
-            restarts = {**host.restarts, CONTROLLER_MANAGER: restart.now(coordinator)}
-            coordinator.publisher.update_host(host.name, restarts=restarts)
-        message = f"restarting {CONTROLLER_MANAGER}, because the clock of {format_names([*corrected])} was set back"
-        coordinator.events.record("", "ClockSetBack", message)
-    for session in corrected.values():
-        session.latest_time = 0.0
-    return True
+
+def _corrected_at(coordinator: Coordinator, host: HostRecord) -> float:
+    """Return the earliest time at which a clock that was ahead can have become right, or 0 if that has no effect."""
+    session = coordinator.sessions.session(host.name)
+    time = session.status.facts.time if session.status else 0.0
+    is_corrected = session.latest_time - time > MAX_CLOCK_SKEW_S >= abs(time - session.last_seen)
+    return session.set_back_to - MAX_CLOCK_SKEW_S if is_corrected else 0.0
+
+
+def _restarted_at(host: HostRecord, component: str, now: float) -> float:
+    requested = host.restarts.get(component)
+    return _past(datetime.fromisoformat(requested).timestamp(), now, 0.0) if requested else 0.0
 
 
 class Clock(Controller):
     name = "clock"
     delay_s = interval_s = POLL_INTERVAL_S
-    _restarted = -inf
 
     async def check(self) -> None:
         coordinator, record = self._coordinator, self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed:
             return
         correct_records(coordinator)
-        if coordinator.monotonic() - self._restarted >= RESTART_INTERVAL_S and restart_controller_managers(coordinator):
-            self._restarted = coordinator.monotonic()

@@ -27,4 +27,4 @@ class Certificates(Feature):
     controllers = (clock.Clock,)
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Problem]:
-        return (*rotate.unfinished(coordinator),)
+        return (*rotate.unfinished(coordinator), *clock.restarts_due(coordinator))

@@ -12,7 +12,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.addons.memory import CoreObjects
-from kubefort_coordinator.features.health import cluster, pod_events
+from kubefort_coordinator.features.health import cluster
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import check, findings, objects
 
@@ -49,7 +49,7 @@ class Applications(Controller):
         interval = READ_S + len(coordinator.records.hosts()) / HOSTS_PER_S
         if coordinator.monotonic() - self._read_at >= interval:
             self._read_at = coordinator.monotonic()
-            await self._read_api(2 * interval)
+            await self._read_api()
         if names := self._due():
             results = await check.run(coordinator, names, check.BACKGROUND)
             for each in (each for each in self._signs if each[0] in names or not each[0]):
@@ -63,15 +63,12 @@ class Applications(Controller):
             longest = MAX_PAUSE_S if "failed" in kinds else MAX_BUSY_PAUSE_S
             self._pause = min(max(MIN_PAUSE_S, 2 * self._pause), longest) if kinds else 0.0
 
-    async def _read_api(self, recent_s: float) -> None:
+    async def _read_api(self) -> None:
         coordinator, results = self._coordinator, self._coordinator.connectivity
         found = await cluster.check_api(coordinator, "background")
         coordinator.memory(Background).api_problems = found.problems
-        failed = pod_events.not_started(found.events, coordinator.clock(), recent_s)
-        self._from_api = {(node, uid) for uid, node in failed.items()}
-        self._from_api |= (
-            {("", coordinator.memory(CoreObjects).edits)} if coordinator.memory(CoreObjects).edits else set()
-        )
+        edits = coordinator.memory(CoreObjects).edits
+        self._from_api = {("", edits)} if edits else set()
         if results.has_leftovers:
             await objects.delete(coordinator.kubernetes(), results.runs)
             results.has_leftovers = False

@@ -11,7 +11,6 @@ from typing import Literal, NamedTuple
 import msgspec
 from kubefort.errors import KubefortError, TimedOut
 from kubefort.model import fixes
-from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 from kubefort.system.retry import within
 
@@ -23,7 +22,7 @@ from kubefort_coordinator.features.addons import own_objects as core
 from kubefort_coordinator.features.addons import readiness as addons
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.addons.readiness import COREDNS, SYSTEM, AddonState
-from kubefort_coordinator.features.health import extensions, nodes, pod_events
+from kubefort_coordinator.features.health import extensions, nodes
 from kubefort_coordinator.features.health.network import check_pod_subnets, check_policies, has_enforcer
 
 REQUEST_TIMEOUT_S = 4.0
@@ -49,11 +48,10 @@ class ApiResult(NamedTuple):
     states: Sequence[AddonState]
     problems: Sequence[Problem]
     timed_out: bool = False
-    events: Sequence[Object] = ()
 
 
 Depth = Literal["quick", "thorough", "background"]
-"""A quick check takes evictions and deleted permissions from the background, which leaves out the owner's add-ons."""
+"""A quick check takes deleted permissions from the background, which leaves out the owner's add-ons."""
 
 
 async def check_addons(coordinator: Coordinator, node: str = "") -> list[AddonState]:
@@ -75,41 +73,23 @@ async def check_api(coordinator: Coordinator, depth: Depth = "quick") -> ApiResu
         subnets = check_pod_subnets(coordinator.records.require_cluster().cluster, len(known))
         return [*drift.problems(coordinator), *policies, *subnets]
 
-    async def read_events(api: KubernetesClient) -> list[Object]:
-        with contextlib.suppress(TimedOut):  # the API server has no cache for them
-            return await pod_events.read(api) if depth != "quick" else []
-        return []
-
     async def read() -> ApiResult:
         api, network = await ready_client(coordinator), coordinator.records.require_cluster().cluster.pod_network
         installed, pressured = (
             addons.installed(coordinator, essential=depth == "background"),
             coordinator.memory(Background).pressured_nodes,
         )
-        states, of_nodes, owned, extended, events, _ = await asyncio.gather(
+        states, of_nodes, owned, extended, _ = await asyncio.gather(
             asyncio.gather(*(addons.check(api, addon, away=away) for addon in installed)),
             nodes.check_nodes(api, members, known, external=network == "external", pressured=pressured, away=away),
             of_owner(api, network),
             extensions.check(api),
-            read_events(api),
             core.check(coordinator, api, permissions=depth != "quick"),
         )
         missing = {*map(str, coordinator.memory(CoreObjects).missing)}
         workloads = (state.problem for state in states if state.problem and str(state.addon) not in missing)
-        evicted = [*pod_events.evictions(events, coordinator.clock())]
-        if depth == "quick":
-            evicted = [
-                each for each in coordinator.memory(Background).api_problems if each.reason == Reason.PODS_EVICTED
-            ]
-        found = [
-            *of_nodes,
-            *evicted,
-            *core.problems(coordinator.memory(CoreObjects).missing),
-            *extended,
-            *owned,
-            *workloads,
-        ]
-        return ApiResult(states, found, events=events)
+        deleted = core.problems(coordinator.memory(CoreObjects).missing)
+        return ApiResult(states, [*of_nodes, *deleted, *extended, *owned, *workloads])
 
     async def read_or_repeat() -> ApiResult:
         with contextlib.suppress(TimedOut):

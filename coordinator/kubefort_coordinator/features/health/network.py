@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
+from kubefort.errors import KubefortError
 from kubefort.model import fixes
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
@@ -11,6 +13,8 @@ from kubefort.model.health import Problem, Reason
 
 from kubefort_coordinator.core.checks.pod_subnets import NO_POD_CIDR, capacities
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.drain import full_name
+from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.core.util.text import format_names
 
 ENFORCERS = (
@@ -21,6 +25,7 @@ ENFORCERS = (
 
 The images of Calico and Cilium are not listed: calico/node-driver-registrar and cilium/cilium-envoy would match them.
 """
+POLICIES_S = 6.0
 FULL_RATIO = 0.8
 """The share of a pod subnet from which its use is reported."""
 
@@ -69,7 +74,8 @@ def check_pod_subnets(cluster: Cluster, hosts: int) -> list[Problem]:
 
 def enforces_policies(daemon_set: Object) -> bool:
     """Return whether a DaemonSet has a ready pod with a known implementation of NetworkPolicy."""
-    containers = daemon_set.get("spec", {}).get("template", {}).get("spec", {}).get("containers") or ()
+    pod = daemon_set.get("spec", {}).get("template", {}).get("spec", {})
+    containers = pod.get("containers", ()) if pod.get("hostNetwork") else ()  # any tenant can choose a name
     names = " ".join(f"{each.get('name')} {each.get('image')}" for each in containers)
     return bool(daemon_set.get("status", {}).get("numberReady")) and any(each in names for each in ENFORCERS)
 
@@ -83,13 +89,15 @@ async def has_enforcer(api: KubernetesClient) -> bool:
 
 
 async def check_policies(api: KubernetesClient, pod_network: str) -> list[Problem]:
-    """Report network policies that nothing enforces. Raises what the client raises."""
-    page: Sequence[Object] = ()
-    async for page in api.pages("NetworkPolicy", api_version="networking.k8s.io/v1"):  # noqa: B007 - one page is enough
-        break
-    names = [f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in page]
-    if not names or await has_enforcer(api):
-        return []
+    """Report network policies that nothing enforces. Tenants can make this slow, which must fail no other check."""
+    try:
+        async with asyncio.timeout(POLICIES_S):
+            page = await anext(api.pages("NetworkPolicy", api_version="networking.k8s.io/v1"))
+            if not page or await has_enforcer(api):
+                return []
+    except (KubefortError, TimeoutError):
+        return [unchecked("whether network policies are enforced", "networkpolicies,daemonsets")]
+    names = in_turns(map(full_name, page), str)
     if pod_network == "routed":
         cause = "`podNetwork: routed` allows all traffic between pods"
     else:
@@ -97,3 +105,10 @@ async def check_policies(api: KubernetesClient, pod_network: str) -> list[Proble
     add = fixes.by_hand("add kube-network-policies to `addons`; see docs/tasks/addon-examples.md#kube-network-policies")
     message = f"network policies are not enforced: {format_names(names)}"
     return [Problem(Reason.POLICY_NOT_ENFORCED, message, cause, (add,), severity="warning")]
+
+
+def unchecked(question: str, resources: str) -> Problem:
+    """Return the warning that a check has left out some of these resources."""
+    todo = (fixes.inspect("kubectl", "get", resources, "--all-namespaces"),)
+    why = "the objects are too many or too large, or the API server did not answer in time"
+    return Problem(Reason.WORKLOADS_NOT_CHECKED, f"not checked: {question}", why, todo, (), "warning", resources)

@@ -9,35 +9,48 @@ from kubefort.model import fixes
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
 
-from kubefort_coordinator.core.clients.kubernetes.drain import full_name
+from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 from kubefort_coordinator.core.util.text import argument, format_names
 from kubefort_coordinator.features.health.cluster import ready_client
+from kubefort_coordinator.features.health.network import unchecked
 from kubefort_coordinator.features.nodes import admission
 
-MAX_PODS, MAX_WORKLOADS, SHOWN = 5000, 500, 3
+MAX_WORKLOADS, SHOWN = 500, 3
 READ_S, TRY_S = 6.0, 12.0
 """The second is longer than the API server waits for a webhook by default."""
 
 
 async def check(coordinator: Coordinator) -> list[Problem]:
-    """Return at most one finding for webhooks that fail, and one for denials. What gets no answer is not reported."""
+    """Return at most one finding each for webhooks that fail, for denials, and for what was not checked."""
     if not coordinator.hosts.members():
         return []
-    samples: dict[object, Object] = {}
     try:
         async with asyncio.timeout(READ_S):
-            api, seen = await ready_client(coordinator), 0
-            async for page in api.pages("Pod"):
-                samples |= {admission.workload(pod): pod for pod in admission.replaceable(page)}
-                if (seen := seen + len(page)) >= MAX_PODS or len(samples) >= MAX_WORKLOADS:
-                    break
+            api = await ready_client(coordinator)
+            namespaces = [each["metadata"]["name"] for each in await api.list("Namespace")]
     except (KubefortError, TimeoutError):
-        return []
-    refused = (await admission.check(api, [*samples.values()][:MAX_WORKLOADS], TRY_S)).refused
+        return []  # the check of the API reports this
+
+    async def sample(namespace: str) -> list[Object]:
+        found: dict[object, Object] = {}
+        async for page in api.pages("Pod", namespace):
+            found |= {admission.workload(pod): pod for pod in admission.replaceable(page)}
+            if len(found) > MAX_WORKLOADS:
+                break
+        return [*found.values()]
+
+    read = await fan_out(namespaces, sample, timeout=None, at_once=AT_ONCE, total=READ_S)
+    samples = in_turns((pod for pods in read.results.values() for pod in pods), full_name)
+    refused, unknown = await admission.check(api, samples[:MAX_WORKLOADS], TRY_S)
     failed = [(pods[0], each.message) for pods, each in refused if each.reason == "InternalError"]
     denied = [(pods[0], each.message) for pods, each in refused if each.reason != "InternalError"]
-    return [_problem(found, fails=found is failed) for found in (failed, denied) if found]
+    problems = [_problem(found, fails=found is failed) for found in (failed, denied) if found]
+    untried = (*samples[MAX_WORKLOADS:], *(pods[0] for pods, _ in unknown))
+    if skipped := {*read.failures, *read.not_asked, *(pod["metadata"]["namespace"] for pod in untried)}:
+        problems.append(unchecked(f"whether all pods in {format_names(sorted(skipped))} can be recreated", "pods"))
+    return problems
 
 
 def _problem(found: list[tuple[Object, str]], *, fails: bool) -> Problem:

@@ -160,11 +160,11 @@ def _images(spec: Object) -> list[tuple[str, str]]:
 
 async def policy_in(api: KubernetesClient, namespaces: Sequence[str], *, routed: bool) -> str:
     """Name an enforced network policy that can apply to pods in these namespaces, or return ""."""
-    if routed and not await has_enforcer(api):
-        return ""
     kinds = [(kind, each, version) for each in namespaces for kind, version in _POLICIES]
     for kind, namespace, version in (*kinds, *((kind, "", version) for kind, version in _CLUSTER_POLICIES)):
         with contextlib.suppress(NotServed, ApiError):  # the kind does not exist
             for each in await api.list(kind, namespace, version):
+                if routed and not await has_enforcer(api):
+                    return ""
                 return f"{kind} {namespace and f'{namespace}/'}{each['metadata']['name']}"
     return ""

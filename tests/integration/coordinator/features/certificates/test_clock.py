@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from kubefort.diagnosis.cluster import findings
@@ -15,6 +16,7 @@ from kubefort.model.status import CertificateState, NodeStatus
 from kubefort.pki import identity
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import clocks
+from kubefort_coordinator.core.phases import restart
 from kubefort_coordinator.core.state.records import RebootState, Settings
 from kubefort_coordinator.features.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.features.power import guards as power_guards
@@ -90,20 +92,30 @@ async def test_a_clock_that_may_be_behind_changes_no_record(
     assert fleet.coordinator.records.cluster() == before
 
 
-@pytest.mark.parametrize(("wrong_s", "restarts"), [(2 * HOUR, True), (-2 * HOUR, False), (10.0, False)])
-async def test_controller_managers_restart_once_after_a_node_s_clock_is_set_back(
-    fleet: Fleet, wrong_s: float, restarts: bool
+@pytest.mark.parametrize(
+    ("name", "wrong_s", "components"),
+    [
+        ("w1", 31.0, [clock.CONTROLLER_MANAGER]),
+        (next(iter(HOSTS)), 2 * HOUR, [clock.CONTROLLER_MANAGER, "kubelet"]),
+        ("w1", -2 * HOUR, []),
+        ("w1", 10.0, []),
+    ],
+)
+async def test_a_clock_that_is_set_back_restarts_nothing_and_doctor_names_the_restarts(
+    fleet: Fleet, name: str, wrong_s: float, components: list[str]
 ) -> None:
     coordinator = fleet.coordinator
     report(fleet, fleet.now)
-    report(fleet, fleet.now + wrong_s, "w1")
-    assert not clock.restart_controller_managers(coordinator)
+    report(fleet, fleet.now + wrong_s, name)
+    assert not [*clock.restarts_due(coordinator)]
     report(fleet, fleet.now)
-    assert clock.restart_controller_managers(coordinator) == restarts
-    restarted = [name for name in ALL if clock.CONTROLLER_MANAGER in coordinator.publisher.spec(name).restarts]
-    assert restarted == ([*HOSTS] if restarts else [])
-    report(fleet, fleet.now)
-    assert not clock.restart_controller_managers(coordinator)
+    await clock.Clock(coordinator, mock.Mock()).check()
+    assert not any(coordinator.publisher.spec(each).restarts for each in ALL)
+    due = [(each.hosts, each.command) for each in clock.restarts_due(coordinator)]
+    assert due == [((name,), f"kfctl restart {each}") for each in components]
+    for each in ALL:
+        coordinator.publisher.update_host(each, restarts=dict.fromkeys(components, restart.now(coordinator)))
+    assert not [*clock.restarts_due(coordinator)]
 
 
 @pytest.mark.parametrize(("behind_s", "named"), [(2 * HOUR, False), (5 * YEAR, True)])

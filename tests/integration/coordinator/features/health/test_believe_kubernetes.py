@@ -55,7 +55,7 @@ def fail_dns(running: Running) -> None:
         host.health, host.fails = HostHealth(checks=(Check("DNSTimeout", "error", "no response"),)), {"dns"}
 
 
-async def test_disk_pressure_with_its_evictions_is_one_error_and_they_remain_a_warning(running: Running) -> None:
+async def test_a_node_s_condition_is_believed_and_an_event_is_not(running: Running) -> None:
     evicted = {
         "kind": "Event",
         "reason": "Evicted",
@@ -64,21 +64,11 @@ async def test_disk_pressure_with_its_evictions_is_one_error_and_they_remain_a_w
         "source": {"host": "w-1"},
         "lastTimestamp": datetime.datetime.now(datetime.UTC).isoformat(),
     }
-    running.fakes.kubernetes.listed += [
-        evicted,
-        {**evicted, "source": {"host": "cp-1"}, "lastTimestamp": "2020-01-01T00:00:00Z"},
-    ]
-    assert [(each.reason, each.severity, each.host) for each in await examine(running)] == [
-        ("PodsEvicted", "warning", "w-1")
-    ]
+    running.fakes.kubernetes.listed.append(evicted)
+    assert await examine(running) == ()
     set_conditions(running, "w-1", {"type": "Ready", "status": "True"}, {"type": "DiskPressure", "status": "True"})
     (problem,) = await examine(running)
-    assert (problem.subject, problem.severity, problem.host, "shop/web-1" in problem.detail) == (
-        "DiskPressure",
-        "error",
-        "w-1",
-        True,
-    )
+    assert (problem.subject, problem.severity, problem.host) == ("DiskPressure", "error", "w-1")
 
 
 @pytest.mark.parametrize(("policy", "severity"), [("Fail", "error"), ("Ignore", "warning")])

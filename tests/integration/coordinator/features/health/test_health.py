@@ -63,7 +63,7 @@ NO_PLUGIN = (
 
 
 def daemon_set(name: str, image: str, ready: int = 2) -> dict[str, Any]:
-    pod = {"spec": {"containers": [{"name": name, "image": image}]}}
+    pod = {"spec": {"hostNetwork": True, "containers": [{"name": name, "image": image}]}}
     return {"kind": "DaemonSet", "spec": {"template": pod}, "status": {"numberReady": ready}}
 
 
