@@ -19,7 +19,15 @@ from pathlib import Path
 from tests.fuzz import parsers, rpcs
 from tests.fuzz.result import Result
 
-SHARES = {"RPCs": 0.1, "cluster.yaml": 0.03, "manifests": 0.03, "bundle manifest": 0.1, "backup": 0.005, "VRRP": 0.735}
+SHARES = {
+    "RPCs": 0.1,
+    "cluster.yaml": 0.03,
+    "manifests": 0.03,
+    "bundle manifest": 0.1,
+    "backup": 0.005,
+    "API objects": 0.05,
+    "VRRP": 0.685,
+}
 """Each target's share of the inputs. Slow targets get fewer."""
 JOBS = 10
 """The number of parts for each target. Each part of the RPCs has its own coordinator."""

@@ -19,6 +19,7 @@ from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup, backup_file
 from msgspec import inspect
 
+from tests.fuzz import api_objects
 from tests.fuzz.inputs import TEXTS, VALID, Inputs
 from tests.fuzz.result import Result
 from tests.support.coordinator.fakes import bundle
@@ -148,6 +149,7 @@ def _vrrp(inputs: Inputs, directory: Path) -> Iterator[Case]:
 
 PARSERS = {
     "cluster.yaml": _cluster_files,
+    "API objects": api_objects.cases,
     "manifests": _manifests,
     "bundle manifest": _bundle_manifests,
     "backup": _backups,
