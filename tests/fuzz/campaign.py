@@ -26,7 +26,8 @@ SHARES = {
     "bundle manifest": 0.1,
     "backup": 0.005,
     "host files": 0.05,
-    "VRRP": 0.685,
+    "API objects": 0.05,
+    "VRRP": 0.635,
 }
 """Each target's share of the inputs. Slow targets get fewer."""
 JOBS = 10

@@ -1,4 +1,4 @@
-"""The list of everything that runs beside the reconciler."""
+"""The list of everything that runs next to the reconciler."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ _log = log.get("supervisor")
 
 
 class Watcher:
-    """Work that repeats beside the main job of the agent or the coordinator. It has no loop of its own.
+    """Work that repeats next to the main job of the agent or the coordinator. It has no loop of its own.
 
     Attributes:
         name: Its name in logs and in `kfctl doctor`, such as "disks".

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from kubefort.system.mounts import Mounts
 from kubefort_agent.features.healing.layers import Comparer
 from kubefort_agent.system.mounts import mounted_below
 
-from tests.support.servers.mirror import tarball
+from tests.support.servers.mirror import sha256, tarball
 
 
 @pytest.mark.parametrize("name", [b"a\x1eb", b"a\rb", b"a\x0c#", b"\xff", "a\u2028b\xa0".encode()])
@@ -28,6 +29,14 @@ async def test_file_that_its_own_layer_replaces_is_not_missing(tmp_path: Path, l
     files.write(tmp_path / "layer/a", b"")
     files.write(tmp_path / "blob", tarball({"a/b": b"data", later: b""}))
     assert await Comparer().difference(tmp_path / "layer", tmp_path / "blob") == ""
+
+
+async def test_archive_is_evidence_only_about_the_layer_with_its_diff_id(tmp_path: Path) -> None:
+    files.write(tmp_path / "layer/a", b"real")
+    files.write(tmp_path / "blob", blob := tarball({"a": b"fake"}))
+    ids = (f"sha256:{sha256(each)}" for each in (b"another layer", gzip.decompress(blob)))
+    other, own = [await Comparer().difference(tmp_path / "layer", tmp_path / "blob", diff_id=each) for each in ids]
+    assert (other, bool(own)) == (None, True)
 
 
 async def test_executable_of_zeros_in_a_zstd_layer_is_damage_only_if_the_layer_has_shrunk(tmp_path: Path) -> None:

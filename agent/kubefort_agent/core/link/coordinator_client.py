@@ -54,7 +54,7 @@ class CoordinatorClient(CoordinatorSource):
     def is_connected(self) -> bool:
         return self._stub() is not None
 
-    async def beside_stream(self, work: Coroutine[Any, Any, T]) -> T:
+    async def on_stream_loop(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` on the event loop of the stream, from any thread."""
         return await (on_loop(self._loop, work) if self._loop else work)
 
@@ -93,7 +93,7 @@ class CoordinatorClient(CoordinatorSource):
             _log.warning("cannot tell the coordinator whether this host shuts down", error=str(error) or "timeout")
 
     async def artifact(self, artifact: Artifact) -> Path:
-        return await self.beside_stream(self._artifact(artifact))  # watchers call this from their threads
+        return await self.on_stream_loop(self._artifact(artifact))  # watchers call this from their threads
 
     async def _artifact(self, artifact: Artifact) -> Path:
         target = self._directory / artifact.sha256

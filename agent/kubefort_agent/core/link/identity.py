@@ -79,11 +79,11 @@ class IdentityWatcher(HostWatcher):
         directory, source = self._host.path(paths.IDENTITY), self._host.source
         assert isinstance(source, CoordinatorClient)
         if (directory / PENDING).exists():
-            await source.beside_stream(_finish_interrupted_change(directory))
+            await source.on_stream_loop(_finish_interrupted_change(directory))
         is_connected = source.is_connected
         self.interval_s = IdentityWatcher.interval_s if is_connected else 2.0
         if is_connected and lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
-            await source.beside_stream(renew(directory, source))
+            await source.on_stream_loop(renew(directory, source))
 
 
 async def _finish_interrupted_change(directory: Path) -> None:

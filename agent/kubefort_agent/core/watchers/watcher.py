@@ -1,4 +1,4 @@
-"""The contract of whatever runs beside the reconciler. kubefort_agent.features.registry lists the watchers."""
+"""The contract of whatever runs next to the reconciler. kubefort_agent.features.registry lists the watchers."""
 
 from __future__ import annotations
 

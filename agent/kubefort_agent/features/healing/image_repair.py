@@ -6,7 +6,7 @@
     unpacked files ◀───────────────────────────────────────────────────────────┘
       └──differ──▶ does nothing run from the layer? ──yes──▶ remove its snapshots, unpack, sync
 
-No step removes an image, so its name and its digest stay the same. Whoever may create a pod chooses an image, so
+No step removes an image, so its name and its digest stay the same. A tenant chooses an image, so
 what one image says about itself is no evidence about another.
 """
 

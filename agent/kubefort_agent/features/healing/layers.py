@@ -1,6 +1,6 @@
 """Compare the unpacked layer of a container image with its archive (OCI image specification, layer.md).
 
-Whoever may create a pod chooses the archive, so a child process reads it, with limited time and memory.
+A tenant chooses the archive, so a child process reads it, with limited time and memory.
 """
 
 from __future__ import annotations

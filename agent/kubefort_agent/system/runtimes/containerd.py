@@ -83,7 +83,7 @@ class Containerd:
     async def images(self) -> dict[str, bool]:
         """Map each image reference to whether the image is synced to disk and pinned against garbage collection.
 
-        For any column but the name, ctr walks all manifests of an image, which can take for ever with a pod's image.
+        For any column but the name, ctr walks all manifests of an image, which can take forever with a pod's image.
         """
         async with self._list_lock:
             while self._images is None:

@@ -26,7 +26,7 @@ class Controller(Watcher):
     """Acts without a request. An outage of the API or of etcd is not its failure, and causes no back-off.
 
     Attributes:
-        essential: Whether it always runs. Any other stops for a shutdown of the cluster, and is then created anew.
+        essential: Whether it always runs. Any other stops for a shutdown of the cluster, and is then recreated.
         tasks: Work that outlasts a check, by key. It is cancelled when the controller stops.
     """
 

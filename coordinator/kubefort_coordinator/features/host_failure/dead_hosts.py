@@ -47,7 +47,7 @@ def is_agreed(testimony: witnesses.Testimony) -> bool:
 
 
 class DeadHosts(Controller):
-    """While all hosts answer, this sends no request. Each examination collects its evidence anew."""
+    """While all hosts answer, this sends no request. Each examination collects new evidence."""
 
     name = "dead-hosts"
     interval_s = POLL_S
