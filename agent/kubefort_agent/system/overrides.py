@@ -29,7 +29,6 @@ _FIELDS = {
     "image-gc-low-threshold": "imageGCLowThresholdPercent",
     "manifest-url": "staticPodURL",
     "minimum-image-ttl-duration": "imageMinimumGCAge",
-    "pod-max-pids": "podPidsLimit",
     "registry-qps": "registryPullQPS",
     "v": "logging.verbosity",
 }

@@ -77,6 +77,7 @@ FLAG_FIELDS: dict[str, tuple[str, Callable[[str], object]]] = {
     "max-pods": ("maxPods", _integer),
     "memory-manager-policy": ("memoryManagerPolicy", str),
     "pod-manifest-path": ("staticPodPath", str),
+    "pod-max-pids": ("podPidsLimit", _integer),
     "port": ("port", _integer),
     "protect-kernel-defaults": ("protectKernelDefaults", _boolean),
     "register-node": ("registerNode", _boolean),

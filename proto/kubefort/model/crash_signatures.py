@@ -355,13 +355,15 @@ def rejects_checkpoint(errors: Sequence[str], path: str) -> bool:
 
 
 def _messages(lines: Iterable[str]) -> list[str]:
-    own = (line[:_LONGEST] for line in lines if not _ABOUT_A_WORKLOAD.search(line))
+    own = (line[:_LONGEST] for line in lines if _FATAL.match(line) or not _ABOUT_A_WORKLOAD.search(line))
     return [line.partition(',"stacktrace"')[0].rstrip() for line in own if not _TRACE.match(line)]
 
 
 _LONGEST = 4096
+_FATAL = re.compile(r'panic: |F\d{4} |\{"level":"(fatal|panic)"')
 _ABOUT_A_WORKLOAD = re.compile(
-    r'[ "](pod|podUID|podName|containerName|containerID|image|URI|event|key|object)(":|=)["{]|\bpodName:'
+    r'[ "](pod|podUID|podSandboxID|podName|containerName|containerID|image|URI|event|key|object)(":|=)["{]'
+    r"|\bpodName:|&Container\{|start failed in pod"
     r'|^time="[^"]*" level=\w+ msg="\w*(Image|Container|Sandbox|Exec)'
     r'|^\{"level":"(debug|info|warn)".*/registry/'
 )

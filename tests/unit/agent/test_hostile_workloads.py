@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
+import zstandard
 from kubefort.model import crash_signatures
 from kubefort.system import files
 from kubefort.system.mounts import Mounts
@@ -39,7 +40,17 @@ async def test_archive_is_evidence_only_about_the_layer_with_its_diff_id(tmp_pat
     assert (other, bool(own)) == (None, True)
 
 
-async def test_executable_of_zeros_in_a_zstd_layer_is_damage_only_if_the_layer_has_shrunk(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("content", "is_damaged"), [(bytes(8192), False), (b"x" * 8192, True)], ids=["zeros", "code"])
+async def test_zstd_layer_is_compared(tmp_path: Path, content: bytes, is_damaged: bool) -> None:
+    files.write(tmp_path / "layer/a", bytes(8192), 0o755)
+    files.write(tmp_path / "blob", zstandard.compress(plain := gzip.decompress(tarball({"a": content}))))
+    found = await Comparer().difference(tmp_path / "layer", tmp_path / "blob", diff_id=f"sha256:{sha256(plain)}")
+    assert (found is not None, bool(found)) == (True, is_damaged)
+
+
+async def test_executable_of_zeros_in_an_unreadable_layer_is_damage_only_if_the_layer_has_shrunk(
+    tmp_path: Path,
+) -> None:
     comparer, layer = Comparer(), tmp_path / "layer"
     files.write(layer / "zeros", bytes(8192), 0o755)
     files.write(tmp_path / "blob", b"\x28\xb5\x2f\xfd" * 200)
@@ -53,6 +64,7 @@ async def test_executable_of_zeros_in_a_zstd_layer_is_damage_only_if_the_layer_h
     [
         ("kubelet", 'E0103 1 pod_workers.go:1] "Error syncing pod" err="QUOTE" pod="shop/web"'),
         ("kubelet", '{"ts":1,"msg":"Error syncing pod","err":"QUOTE","pod":{"name":"web"}}'),
+        ("kubelet", 'E0103 1 a.go:1] "Unhandled Error" err="container &Container{Command:[QUOTE]} start failed"'),
         ("containerd", 'time="1" level=error msg="StartContainer for a failed" error="QUOTE"'),
         ("etcd", '{"level":"warn","msg":"apply request took too long","request":"key:/registry/events/shop/QUOTE"}'),
     ],

@@ -8,7 +8,7 @@ import http.client
 import json
 from typing import Any
 
-from kubefort.errors import Unavailable
+from kubefort.errors import InvalidInput, Unavailable
 from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.model.spec import NodeSpec
 from kubefort.system import paths, tls
@@ -33,5 +33,7 @@ async def read(host: Host, spec: NodeSpec, path: str, max_bytes: int) -> Any:
 
     try:
         return await asyncio.to_thread(get)
+    except (json.JSONDecodeError, UnicodeError, RecursionError) as error:
+        raise InvalidInput(f"cannot read {path} from the API server: it is too large or too deeply nested") from error
     except (OSError, http.client.HTTPException, ValueError) as error:
         raise Unavailable(f"cannot read {path} from the API server: {error}") from error

@@ -183,10 +183,13 @@ class ImageRepair:
         """Replace a layer and all that is built on it. containerd unpacks only layers that have no snapshot."""
         if layer in self._unpacked_again:
             raise Refused("unpacking it again has not helped")
-        others: list[str] = []
+        others, above = list[str](), {*_built_on(store, layer)} - {layer}
         for other in {*store.images.values()} - {image}:
             with contextlib.suppress(NotChecked):
-                others += [other] if layer in content_of(self._host, store, other).layers else []
+                layers = content_of(self._host, store, other).layers
+                others += [other] if layer in layers else []
+                if not above.isdisjoint(layers):  # it loses files that `image` cannot bring back
+                    await self._fetch(store, other, archives, evidence)
         await self._fetch(store, image, archives, evidence)
         for remaining in reversed(range(REMOVAL_ATTEMPTS)):
             try:

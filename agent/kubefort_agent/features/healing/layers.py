@@ -49,7 +49,8 @@ class Comparer:
             with contextlib.suppress(TimedOut):
                 request = [self._nice, "compare", str(directory), str(archive), member, diff_id]
                 found, signature = await self._child.ask(request)
-                self._unsupported.update([key] if found is None else [])
+        if found is None:
+            self._unsupported.add(key)
         if found == "":
             self._intact[directory] = signature
         return None if found is None else str(found)
@@ -77,12 +78,16 @@ def chain_ids(diff_ids: Sequence[str]) -> list[str]:
 
 
 class _Hashing(io.RawIOBase):
-    """Reads a layer without its gzip compression, and hashes it."""
+    """Reads a layer without its compression, and hashes it."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        is_gzip = file.read(2) == b"\x1f\x8b"
+        import zstandard  # only the child process needs it
+
+        magic = file.read(4)
         file.seek(0)
-        self._file, self._hash = gzip.GzipFile(fileobj=file) if is_gzip else file, hashlib.sha256()
+        if magic == zstandard.FRAME_HEADER:
+            file = zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True)
+        self._file, self._hash = gzip.GzipFile(fileobj=file) if magic[:2] == b"\x1f\x8b" else file, hashlib.sha256()
 
     def read(self, size: int = -1) -> bytes:
         self._hash.update(data := self._file.read(size))
@@ -95,6 +100,8 @@ class _Hashing(io.RawIOBase):
 
 
 def _compare(directory: str, archive: str, member: str, diff_id: str) -> tuple[str | None, int]:
+    from zstandard import ZstdError
+
     signature = _signature(directory)
     try:
         with contextlib.ExitStack() as stack:
@@ -106,8 +113,17 @@ def _compare(directory: str, archive: str, member: str, diff_id: str) -> tuple[s
                 found = {_path(each): (each.isdir(), _differs(directory, tar, each)) for each in tar}
             if diff_id not in ("", layer.digest()):  # any image can claim the diff ID of another one's layer
                 return None, signature
-    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError, ValueError, MemoryError, RecursionError):
-        return None, signature  # such as zstd, or an encrypted layer
+    except (
+        tarfile.TarError,
+        gzip.BadGzipFile,
+        zlib.error,
+        ZstdError,
+        EOFError,
+        ValueError,
+        MemoryError,
+        RecursionError,
+    ):
+        return None, signature  # such as an encrypted layer
     replaced = {name.replace("/.wh.", "/") for name, (is_directory, _) in found.items() if not is_directory}
     for name, (_, problem) in found.items():
         parent, _, base = name.rpartition("/")

@@ -26,7 +26,7 @@ from kubefort_agent.system.runtimes.containerd_store import Container, Store, To
 
 STUCK_S = 40.0
 """A pod that has no container after this long may have a damaged image, and containerd does not record which."""
-MAX_STUCK = 5
+MAX_STUCK, TURN_S = 5, 60.0
 RETRY_S, MAX_RETRY_S = 30.0, 300.0
 """Until a repair that failed is tried again. The pause doubles, because each attempt may count against a pull quota."""
 SCAN_S = 60.0
@@ -62,6 +62,7 @@ class ContainerdWatcher(HostWatcher):
         self._verified: set[tuple[str, str]] = set()
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
         self._pauses: dict[str, float] = {}  # image with a finding → the last pause
+        self._queue: list[str] = []  # images wait for their turn, except the bundle's
         self._skipped: dict[str, str] = {}  # image that could not be verified → its name and the reason
         self._unknown: set[str] = set()
 
@@ -94,7 +95,7 @@ class ContainerdWatcher(HostWatcher):
             await containerd_damage.id_state(store).recovered(host)
         if store.is_plain:
             await self._check_images(store, spec)
-        if not self._unknown and self._seen.keys() <= self._verified:
+        if not self._unknown and not self._queue and self._seen.keys() <= self._verified:
             self._token = store.token
 
     def _unknown_containers(self, store: Store) -> tuple[Check, ...]:
@@ -119,11 +120,10 @@ class ContainerdWatcher(HostWatcher):
         if self._scan_at is not None and now >= self._scan_at:
             self._scan_at = None
             due += [image for image in present if await self._has_lost_data(store, image)]
-        repairs = self._repair.count
-        await self._verify({*due}, store, spec)
-        if self._repair.count > repairs:  # damage rarely comes alone
-            await self._verify(present - {*due}, (await containerd_damage.inspect(self._host))[0], spec)
+        bundled = [store.images.get(full_reference(each.ref), "") for each in spec.running.artifacts]
+        self._queue = [*dict.fromkeys((*filter({*due}.__contains__, bundled), *self._queue, *due))]
         self._verified.update(ripe)
+        await self._verify(store, spec)
 
     async def _has_lost_data(self, store: Store, image: str) -> bool:
         try:
@@ -131,10 +131,13 @@ class ContainerdWatcher(HostWatcher):
         except (KubefortError, OSError):  # the verification says why
             return True
 
-    async def _verify(self, images: set[str], store: Store, spec: NodeSpec) -> None:
-        """Verify and repair the images. Those of the bundle come first, and those skipped before come last."""
-        bundled = {store.images.get(full_reference(each.ref)) for each in spec.running.artifacts}
-        for image in sorted(images, key=lambda each: (each not in bundled, each in self._skipped)):
+    async def _verify(self, store: Store, spec: NodeSpec) -> None:
+        """Verify and repair the images in the queue. After TURN_S, leave the rest to the next check."""
+        end, done, present = self._clock() + TURN_S, set[str](), {*store.images.values()}
+        while self._queue and self._clock() < end:
+            done.add(image := self._queue.pop(0))
+            if image not in present:
+                continue
             repairs = self._repair.count
             try:
                 finding = await self._repair.repair(store, image, spec.running.artifacts)
@@ -144,6 +147,8 @@ class ContainerdWatcher(HostWatcher):
                 continue
             self._skipped.pop(image, None)
             self._note(image, finding)
+            if self._repair.count > repairs:  # damage rarely comes alone
+                self._queue += present - done - {*self._queue}
             if finding or self._repair.count > repairs:
                 store = (await containerd_damage.inspect(self._host))[0]
 

@@ -59,8 +59,10 @@ class Connectivity:
         peers = [each.address for each in request.targets if each.step == "pod"]
         family = next((":" in each.address for each in request.targets if each.step != "host-port"), False)
         addresses = [*(str(each.ip) for each in pod.addresses if (each.version == 6) == family), *peers]
+        ends = [(each.address, "tcp", each.port) for each in request.targets]
+        ends += [(each, "udp", dns.PORT) for each in pod.nameservers[:1]]
         explains = request.explain and addresses
-        async with packet_loss.traced(addresses) if explains else contextlib.nullcontext(list[Check]()) as rules:
+        async with packet_loss.traced(addresses, ends) if explains else contextlib.nullcontext(list[Check]()) as rules:
             tried = await asyncio.gather(*(_try(spec, request, each, pod, in_pod) for each in request.targets))
         failures = tuple(filter(None, tried))
         if cause := self._missing_proxy(spec, failures):

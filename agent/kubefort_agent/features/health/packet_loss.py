@@ -7,10 +7,11 @@ import contextlib
 import ipaddress
 import json
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from kubefort.model.connectivity import POD_PORT
 from kubefort.model.status import Check
 from kubefort.system.process import CommandFailed, output_or_empty, run, stream_lines
 
@@ -22,24 +23,33 @@ _output = partial(output_or_empty, timeout=3.0)
 _TABLE = "table inet kubefort-trace"
 _DELETE_TABLE = f"add {_TABLE}\ndelete {_TABLE}\n"
 _DROP = re.compile(
-    r"trace id \w+ (\w+ (?!kube)\S+ (?!KUBE-|KUBEFORT-)\S+) (?:rule (.*) # handle (\d+) \(verdict drop\)|policy drop)"
+    r"trace id \w+ (\w+ (?!kube|firewalld)\S+ (?!KUBE-|KUBEFORT-)\S+) "
+    r"(?:rule (.*) # handle (\d+) \(verdict drop\)|policy drop)"
 )
 _DISCARDS = ("blackhole", "unreachable", "prohibit")
 _CONNTRACK = "/proc/sys/net/netfilter/nf_conntrack_"
 
 
 @contextlib.asynccontextmanager
-async def traced(addresses: Sequence[str]) -> AsyncIterator[list[Check]]:
-    """Yield a list that gets the first rule that discards a packet from one of the pods' `addresses`.
+async def traced(addresses: Sequence[str], ends: Iterable[tuple[str, str, int]]) -> AsyncIterator[list[Check]]:
+    """Yield a list that gets the first rule that discards a packet of the check.
 
+    Those go between the pods' `addresses`, or from one of them to one of the `ends` (address, protocol and port).
     A rule's counter proves nothing, because anyone can raise it. The kernel does not trace iptables-legacy,
     and stops by itself after a minute.
     """
     family, found = "ip6" if ":" in addresses[0] else "ip", list[Check]()
     elements = ", ".join(f"{ipaddress.ip_address(each)} timeout 60s" for each in {*addresses})
+    flows = [
+        f"{ipaddress.ip_address(to)} {protocol} dport {port}"
+        for to, protocol, port in ends
+        if (":" in to) == (family == "ip6")
+    ]
+    flows += [f"@pods tcp {side} {POD_PORT}" for side in ("sport", "dport")]
+    rules = " ".join(f"{family} saddr @pods {family} daddr {each} meta nftrace set 1;" for each in flows)
     script = f"""{_DELETE_TABLE}{_TABLE} {{
     set pods {{ typeof {family} saddr; flags timeout; elements = {{ {elements} }}; }}
-    chain mark_pods {{ type filter hook prerouting priority -500; {family} saddr @pods meta nftrace set 1; }}
+    chain mark_pods {{ type filter hook prerouting priority -500; {rules} }}
 }}
 """
     reading = asyncio.create_task(_read_trace(found))

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS, unit_name
 from kubefort.model import cluster_shutdown
 from kubefort.model.cluster_shutdown import STEPS, Countdown, Step, has_reached
-from kubefort.model.document import decode, encode
+from kubefort.model.document import Object, decode, encode
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import ShutdownStatus
 from kubefort.system import files, log, paths
@@ -44,8 +44,7 @@ OVERRUN_S = 1.0
 """Seconds after its limit at which a step is abandoned. Its containers are killed at the limit."""
 REPORT_S = 2.0
 """Seconds for the last status to reach kfctl. The coordinator may need etcd for it, and kfctl may run here."""
-MAX_PODS_BYTES = 256 << 20
-"""More than 110 pods of the largest size that etcd accepts."""
+MAX_PODS_BYTES, MAX_POD_BYTES = 16 << 20, 1 << 20
 MAX_WARNINGS = 10
 
 _log = log.get("shutdown")
@@ -152,10 +151,24 @@ class ClusterShutdown:
         if saved.exists():
             self._orders = decode(saved.read_bytes(), dict[str, pod_stop.StopOrder], str(STOP_ORDERS))
         elif spec is not None and spec.reaches("node"):
-            path = f"/api/v1/pods?fieldSelector=spec.nodeName%3D{spec.node.name}&resourceVersion=0"
-            pods = (await kubelet_api.read(self._host, spec, path, MAX_PODS_BYTES)).get("items") or ()
-            self._orders = {pod["metadata"]["uid"]: pod_stop.stop_order(pod["spec"]) for pod in pods}
+            async for pod in self._pods_in_api(spec):
+                self._orders[pod["metadata"]["uid"]] = pod_stop.stop_order(pod["spec"])
             files.write(saved, encode(self._orders))
+
+    async def _pods_in_api(self, spec: NodeSpec) -> AsyncIterator[Object]:
+        """If a pod makes the list unreadable, ask for each one, so that only such a pod stops in the default order."""
+        with contextlib.suppress(InvalidInput):
+            path = f"/api/v1/pods?fieldSelector=spec.nodeName%3D{spec.node.name}&resourceVersion=0"
+            for pod in (await kubelet_api.read(self._host, spec, path, MAX_PODS_BYTES)).get("items") or ():
+                yield pod
+            return
+        async with cri.runtime(self._host.root) as runtime:
+            running = await pod_stop.running(runtime, {}, self._host.containerd.tasks())
+        for each in running:
+            with contextlib.suppress(InvalidInput):
+                path = f"/api/v1/namespaces/{each.namespace}/pods/{each.name}?resourceVersion=0"
+                if "spec" in (pod := await kubelet_api.read(self._host, spec, path, MAX_POD_BYTES)):
+                    yield pod
 
     async def _stop_applications(self, limit: float) -> None:
         if not self._has_pods():

@@ -31,7 +31,7 @@ async def _mutable(coordinator: Coordinator, kind: str, fields: str) -> AsyncIte
         for each in page:
             if each.get("immutable"):
                 skipped.append(full_name(each))
-            else:
+            elif "deletionTimestamp" not in each["metadata"]:  # a finalizer can keep it forever
                 yield each
     if skipped:
         message = f"immutable {kind}s keep the old keys until they are recreated: {format_names(skipped)}"

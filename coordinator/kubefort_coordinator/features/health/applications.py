@@ -6,8 +6,12 @@ A sign is cheap and often wrong, so only the check decides. Each sign starts one
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Hashable
 
+from kubefort.model.connectivity import NAMESPACE
+
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
@@ -23,6 +27,25 @@ LASTING_S = 12.0
 """An agent checks again within 10 s, so a sign that lasts this long was seen twice."""
 MIN_PAUSE_S, MAX_PAUSE_S, MAX_BUSY_PAUSE_S = 10.0, 60.0, 300.0
 """Between checks. The pause doubles for as long as a node has a failure, or is too slow."""
+EVENTS_S = 300.0
+"""Any tenant can write Events, so they start at most one check of a node in this time."""
+_NOT_STARTED = ("FailedCreate", "FailedCreatePodContainer", "FailedCreatePodSandBox", "NetworkNotReady", "Failed")
+_FREQUENT = ("BackOff", "Unhealthy", "FailedScheduling", "FailedMount", "DNSConfigForming")
+_EVENTS = ",".join(("type=Warning", f"metadata.namespace!={NAMESPACE}", *(f"reason!={each}" for each in _FREQUENT)))
+
+
+async def _with_failed_starts(api: KubernetesClient, since: float) -> set[str]:
+    """Return the nodes of the Events about pods that did not start. "" stands for any node, as for too many Events."""
+    nodes: set[str] | None = None
+    async for page in api.pages("Event", fields=_EVENTS):
+        if nodes is not None:
+            return {"", *nodes}
+        start = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(since))
+        recent = (
+            each for each in page if each.get("reason") in _NOT_STARTED and (each.get("lastTimestamp") or "") > start
+        )
+        nodes = {(each.get("source") or {}).get("host", "")[:253] for each in recent}
+    return nodes or set()
 
 
 class Applications(Controller):
@@ -49,7 +72,7 @@ class Applications(Controller):
         interval = READ_S + len(coordinator.records.hosts()) / HOSTS_PER_S
         if coordinator.monotonic() - self._read_at >= interval:
             self._read_at = coordinator.monotonic()
-            await self._read_api()
+            await self._read_api(2 * interval)
         if names := self._due():
             results = await check.run(coordinator, names, check.BACKGROUND)
             for each in (each for each in self._signs if each[0] in names or not each[0]):
@@ -63,12 +86,18 @@ class Applications(Controller):
             longest = MAX_PAUSE_S if "failed" in kinds else MAX_BUSY_PAUSE_S
             self._pause = min(max(MIN_PAUSE_S, 2 * self._pause), longest) if kinds else 0.0
 
-    async def _read_api(self) -> None:
+    async def _read_api(self, recent_s: float) -> None:
         coordinator, results = self._coordinator, self._coordinator.connectivity
         found = await cluster.check_api(coordinator, "background")
         coordinator.memory(Background).api_problems = found.problems
         edits = coordinator.memory(CoreObjects).edits
-        self._from_api = {("", edits)} if edits else set()
+        period = coordinator.monotonic() // EVENTS_S
+        nodes = await _with_failed_starts(coordinator.kubernetes(), coordinator.clock() - recent_s)
+        known = {"", *check.in_service(coordinator)}
+        self._from_api = {each for each in self._from_api if each[1] == period} | {
+            (each, period) for each in nodes & known
+        }
+        self._from_api |= {("", edits)} if edits else set()
         if results.has_leftovers:
             await objects.delete(coordinator.kubernetes(), results.runs)
             results.has_leftovers = False

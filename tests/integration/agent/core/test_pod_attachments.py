@@ -88,9 +88,8 @@ def test_a_packet_filter_is_named_and_its_removal_works(tmp_path: Path, harm: st
 
 def test_rule_that_drops_other_packets_is_not_named(tmp_path: Path) -> None:
     body = """
-        pod("scanner", "10.244.0.4", "shop")
         sh("iptables -A INPUT -j DROP; ip -n b link set eth0 down")
-        with subprocess.Popen("ip netns exec scanner curl -sm 2 10.244.0.1".split()):
+        with subprocess.Popen("ip netns exec a curl -sm 2 10.244.0.1".split()):  # as with a forged source
             answer = await connect()
         print(len(answer.failures), answer.cause)
     """

@@ -19,8 +19,11 @@ IS_OUTLINE = "isOutline"
 _SECTIONS = {
     *("metadata", "labels", "annotations", "ownerReferences", "status", "conditions", "spec", "updateStrategy"),
     *("template", "containers", "tolerations", "volumes", "persistentVolumeClaim"),
+    *("containerStatuses", "initContainerStatuses", "state"),
 }
 """The maps and lists that have content in an outline."""
+_COMPLETE = ("volumes", "tolerations", "containerStatuses", "initContainerStatuses")
+"""A drain or a fence needs every item of these lists."""
 
 
 async def decoded(body: bytes, decode: Callable[[], T]) -> T:
@@ -39,7 +42,7 @@ def reduced(found: Object) -> Object:
 
 
 def _outline(value: Any, section: str = "spec") -> Any:
-    count = MAX_ITEMS if section in _SECTIONS else 0
+    count = None if section in _COMPLETE else MAX_ITEMS if section in _SECTIONS else 0
     if isinstance(value, list):
         return [_outline(each) for each in value[:count]]
     if isinstance(value, dict):

@@ -211,6 +211,18 @@ async def test_image_is_fetched_again_or_named(running: Node, blob: str, registr
         assert [file.read_bytes() for file in running.copies("base")] == [BINARY] * 3
 
 
+async def test_layer_stays_while_another_image_on_it_could_not_be_unpacked_again(running: Node) -> None:
+    running.container(SIBLING)
+    running.registry.close()
+    running.crash(APP)
+    own = [*image_repair.content_of(running.host, running.store, running.store.images[SIBLING]).layers.values()][-1]
+    running.host.path(running.store.blob(own)).unlink()
+    for file in running.copies("base"):
+        damage(file, "empty")
+    before = running.store.snapshots
+    assert (await running.findings(), running.store.snapshots) == ([findings.IMAGE_DAMAGED.id], before)
+
+
 async def test_pod_without_a_container_leads_to_a_damaged_manifest(running: Node) -> None:
     running.container(PAUSE, "sandbox", runs=True)
     manifest = running.host.path(running.store.blob(running.store.images[APP]))

@@ -295,6 +295,19 @@ async def test_a_peer_that_is_too_slow_is_avoided_until_it_starts_a_pod(running:
     assert pods_on(running, "w-1") > 0
 
 
+async def test_events_only_start_checks_and_rarely(running: Running) -> None:
+    coordinator, now = running.world.coordinator, 3e8
+    coordinator.monotonic = lambda: now
+    controller = applications.Applications(coordinator, running.world.server.runner)
+    event = {"kind": "Event", "reason": "Failed", "source": {"host": "w-1"}, "lastTimestamp": "2100-01-01T00:00:00Z"}
+    for number in range(59):
+        now += 10
+        running.fakes.kubernetes.listed.append({**event, "metadata": {"namespace": "shop", "uid": str(number)}})
+        await controller.check()
+    assert pods_on(running, "w-1") == 2
+    assert coordinator.connectivity.by_node["w-1"].faults == ()
+
+
 async def test_new_signs_do_not_pile_pods_on_an_overloaded_node(running: Running) -> None:
     coordinator, found, now = running.world.coordinator, running.fakes.kubernetes.check, 1e9
     coordinator.monotonic = lambda: now

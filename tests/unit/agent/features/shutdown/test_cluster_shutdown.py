@@ -14,7 +14,7 @@ from typing import Any, cast
 import grpc.aio
 import pytest
 from kubefort.cri import api_pb2
-from kubefort.errors import Unavailable
+from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model import cluster_shutdown
 from kubefort.model.cluster_shutdown import STEPS, Countdown
 from kubefort.model.document import encode
@@ -236,3 +236,18 @@ async def test_no_pod_is_skipped_if_the_list_is_too_large() -> None:
 
     runtime: Any = Full()
     assert [each.name for each in await pod_stop.running(runtime, {}, ("a", "b"))] == ["a", "b"]
+
+
+async def test_unreadable_pod_does_not_make_storage_stop_early(
+    host: Host, runtime: Runtime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read(host: Host, spec: object, path: str, max_bytes: int) -> object:
+        if "/rook/pods/osd" not in path:
+            raise InvalidInput("too large")
+        return {"metadata": {"uid": "osd"}, "spec": SPECS["osd"]}
+
+    monkeypatch.setattr(kubelet_api, "read", read)
+    async with agent(host) as (shutdown, report):
+        shutdown.order(ShutDown(total_s=3600, left_s=3600, step="applications"))
+        await within(60, until(lambda: getattr(report.status().shutdown, "done", "") == "applications"))
+    assert sorted(runtime.log) == ["pg_ctl stop", "postgres", "proxy"]
