@@ -21,6 +21,7 @@ from tests.gate.scenarios import (
     restores,
     rollouts,
     run_modes,
+    tenants,
     virtual_ip,
     virtual_machine,
 )
@@ -53,6 +54,7 @@ JOURNEYS = (
             healing.drift_is_repaired,
             healing.the_pod_network_is_repaired,
             healing.the_service_of_dns_is_repaired,
+            tenants.a_tenant_stops_and_steers_nothing,
             joining.a_worker_leaves_and_joins_again,
         ),
         core=True,
