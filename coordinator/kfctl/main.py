@@ -90,7 +90,7 @@ def cli(ctx: click.Context, kfctl_config: Path) -> None:
     kfctl sends requests to the coordinator, a service that stores the cluster's desired state and rolls out changes. An
     agent on every host applies that state and repairs drift.
     """
-    ctx.obj = kfctl_config
+    ctx.obj = kfctl_config  # commands receive it with click.pass_obj
 
 
 def main() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Coroutine
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
@@ -79,19 +78,17 @@ def timeout_option(default: str) -> Callable[[F], F]:
     return click.option("--timeout", type=DURATION, default=default, show_default=True, help=text)
 
 
+def operation_options(timeout: str, **help_texts: str) -> Callable[[F], F]:
+    """Add the flags of a command that runs an operation: --timeout with this default, those of `mutating`, and -o."""
+    return lambda function: timeout_option(timeout)(mutating(**help_texts)(output_option(function)))
+
+
 def ignore_option(function: F) -> F:
     """Add --ignore-preflight-errors. The command receives the names as `ignored`."""
     text = 'Preflight checks whose errors are shown as warnings, such as "NumCPU,Mem". Use "all" for every check.'
     return click.option(
         "--ignore-preflight-errors", "ignored", type=Names(), default="", metavar="NAME,...", help=text
     )(function)
-
-
-def config_of(context: click.Context) -> Path:
-    """Return the path of kfctl.json, as set by --kfctl-config."""
-    path = context.find_root().obj
-    assert isinstance(path, Path)
-    return path
 
 
 def confirm(question: str) -> None:

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating, output_option, run, timeout_option
+from kfctl.cli.options import (
+    SKIP_PROMPT,
+    Output,
+    confirm,
+    operation_options,
+    run,
+)
 
 
 @click.command()
 @click.argument("host", required=False)
 @click.option("--etcd", is_flag=True, help="Accept the older or other data that etcd as a whole has now.")
-@timeout_option("10m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
+@operation_options("10m", yes=SKIP_PROMPT)
+@click.pass_obj
 def command(
-    context: click.Context, host: str | None, etcd: bool, timeout: float, yes: bool, dry_run: bool, output: Output
+    config: Path, host: str | None, etcd: bool, timeout: float, yes: bool, dry_run: bool, output: Output
 ) -> None:
     """Accept that data is lost, and go on without it.
 
@@ -46,7 +52,7 @@ def command(
     from kfctl.actions.accept_data import accept_disks
     from kfctl.actions.operation import perform
 
-    config, ask = config_of(context), None if yes or dry_run else confirm
+    ask = None if yes or dry_run else confirm
     if host:
         run(accept_disks(config, host, timeout, dry_run, output, ask))
     else:

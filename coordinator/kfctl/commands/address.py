@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 from kubefort.model.operation import RelocateArguments, RolloutOptions, SetAddressArguments
 
@@ -10,12 +12,11 @@ from kfctl.cli.options import (
     SKIP_PROMPT,
     Names,
     Output,
-    config_of,
     confirm,
     mutating,
+    operation_options,
     output_option,
     run,
-    timeout_option,
 )
 from kfctl.cli.rollout_options import rollout_options
 
@@ -32,12 +33,10 @@ def command() -> None:
 @click.argument("host")
 @click.argument("address")
 @rollout_options
-@timeout_option("30m")
-@mutating()
-@output_option
-@click.pass_context
+@operation_options("30m")
+@click.pass_obj
 def set_address(
-    context: click.Context,
+    config: Path,
     host: str,
     address: str,
     rollout: RolloutOptions,
@@ -60,7 +59,7 @@ def set_address(
     from kfctl.actions.operation import perform
 
     arguments = rollout.applied_to(SetAddressArguments({host: address}))
-    run(perform(config_of(context), "set-address", arguments, timeout, dry_run, output))
+    run(perform(config, "set-address", arguments, timeout, dry_run, output))
 
 
 def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
@@ -106,12 +105,10 @@ def _pairs(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> di
     metavar="HOST,...",
     help="Hosts that have not arrived. When one does, run `kfctl address reconnect` on it.",
 )
-@timeout_option("1h")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
+@operation_options("1h", yes=SKIP_PROMPT)
+@click.pass_obj
 def relocate(
-    context: click.Context,
+    config: Path,
     vip: str,
     endpoint: str,
     service_addresses: tuple[str, ...],
@@ -141,7 +138,7 @@ def relocate(
     from kfctl.actions.relocate import relocate
 
     arguments = RelocateArguments(advertise_address, vip, endpoint, service_addresses, host_address, skip)
-    run(relocate(config_of(context), arguments, timeout, dry_run, output, None if yes else confirm))
+    run(relocate(config, arguments, timeout, dry_run, output, None if yes else confirm))
 
 
 @command.command()
@@ -153,8 +150,8 @@ def relocate(
 )
 @mutating()
 @output_option
-@click.pass_context
-def reconnect(context: click.Context, address: str, wait: float | None, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def reconnect(config: Path, address: str, wait: float | None, dry_run: bool, output: Output) -> None:
     """Connect this host to the coordinator at a new address.
 
     Run this command as root on a host of the cluster, after the coordinator was restored on another host or the cluster
@@ -172,4 +169,4 @@ def reconnect(context: click.Context, address: str, wait: float | None, dry_run:
     """
     from kfctl.actions.reconnect import reconnect
 
-    run(reconnect(config_of(context), address, wait or 0.0, dry_run, output))
+    run(reconnect(config, address, wait or 0.0, dry_run, output))

@@ -8,7 +8,6 @@ import click
 
 from kfctl.cli.options import (
     Output,
-    config_of,
     ignore_option,
     mutating,
     output_option,
@@ -71,4 +70,4 @@ def command(
     """
     from kfctl.actions.adopt import AdoptOptions, adopt
 
-    run(adopt(AdoptOptions(config_of(context), config, bundle, ignored, yes), timeout, dry_run, output))
+    run(adopt(AdoptOptions(context.obj, config, bundle, ignored, yes), timeout, dry_run, output))

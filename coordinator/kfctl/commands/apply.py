@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kfctl.cli.options import Output, config_of, ignore_option, mutating, output_option, timeout_option
+from kfctl.cli.options import Output, ignore_option, mutating, output_option, timeout_option
 from kfctl.cli.source_options import Sources, source_options
 from kfctl.commands.upgrade import bundle_option, upgrade_options
 
@@ -55,7 +55,7 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
         from kfctl.actions.apply import apply, show
 
-        config = config_of(click.get_current_context())
+        config: Path = click.get_current_context().obj
         upgrade = options.drain, options.bandwidth, options.ignored_checks
         flags = ApplyArguments("", b"", {}, remove_pod_network, skip_delete_hooks, *upgrade, yes=yes)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, output_option
+from kfctl.cli.options import DURATION, Output, output_option
 
 
 @click.command()
@@ -25,8 +27,8 @@ from kfctl.cli.options import DURATION, Output, config_of, output_option
     help="Number of newest entries to show. Use 0 for all.",
 )
 @output_option
-@click.pass_context
-def command(context: click.Context, since: float | None, user: str, limit: int, output: Output) -> None:
+@click.pass_obj
+def command(config: Path, since: float | None, user: str, limit: int, output: Output) -> None:
     """Show who changed the cluster or received a credential.
 
     The audit log lists every change, issued credential and refused call, oldest first. Repeated calls of a host and
@@ -47,7 +49,7 @@ def command(context: click.Context, since: float | None, user: str, limit: int, 
     from kfctl.output.formatting import clock, columns, echo_json
 
     start = time.time() - since if since else 0.0
-    entries, more = call(config_of(context), lambda client: client.audit(user, start, limit))
+    entries, more = call(config, lambda client: client.audit(user, start, limit))
     if more:
         click.echo(f"Showing the newest {limit} entries. Pass --limit 0 to show all.", err=True)
     if output == "json":

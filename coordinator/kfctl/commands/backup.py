@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run
+from kfctl.cli.options import Output, mutating, output_option, run
 
 
 @click.command()
@@ -19,8 +19,8 @@ from kfctl.cli.options import Output, config_of, mutating, output_option, run
 )
 @mutating()
 @output_option
-@click.pass_context
-def command(context: click.Context, file: Path, recipient: tuple[str, ...], dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def command(config: Path, file: Path, recipient: tuple[str, ...], dry_run: bool, output: Output) -> None:
     """Save an encrypted backup of the cluster.
 
     Run this command as root on a host that runs a coordinator: with three, on any control-plane host. The cluster keeps
@@ -42,4 +42,4 @@ def command(context: click.Context, file: Path, recipient: tuple[str, ...], dry_
     """
     from kfctl.actions.backup import save
 
-    run(save(config_of(context), file, recipient, dry_run, output))
+    run(save(config, file, recipient, dry_run, output))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kfctl.cli.options import Output, config_of, mutating, output_option
+from kfctl.cli.options import Output, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ def command() -> None:
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @mutating()
 @output_option
-@click.pass_context
-def add(context: click.Context, directory: Path, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def add(config: Path, directory: Path, dry_run: bool, output: Output) -> None:
     """Add a bundle to the coordinator.
 
     The command returns when every coordinator has a copy. With --dry-run, it only verifies the files in DIR.
@@ -53,14 +53,14 @@ def add(context: click.Context, directory: Path, dry_run: bool, output: Output) 
         text = f"would add the bundle for {version} to the coordinator; all files verified"
         print_result(output, text, "dry-run", kubernetesVersion=version)
         return
-    version = call(config_of(context), lambda client: bundles.add(client, directory))
+    version = call(config, lambda client: bundles.add(client, directory))
     print_result(output, f"added the bundle for {version}", "added", kubernetesVersion=version)
 
 
 @command.command("list")
 @output_option
-@click.pass_context
-def list_bundles(context: click.Context, output: Output) -> None:
+@click.pass_obj
+def list_bundles(config: Path, output: Output) -> None:
     """List the bundles on the coordinator.
 
     \b
@@ -71,7 +71,7 @@ def list_bundles(context: click.Context, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json, size
 
-    bundles = call(config_of(context), lambda client: client.bundles())
+    bundles = call(config, lambda client: client.bundles())
     if output == "json":
         names = ("kubernetesVersion", "etcdVersion", "artifacts", "size")
         rows = [(b.kubernetes_version, b.etcd_version, b.artifacts, b.size) for b in bundles]

@@ -14,12 +14,11 @@ from kubefort.model.rollout_defaults import TOKEN_REFRESH_S
 from kfctl.cli.options import (
     SKIP_PROMPT,
     Output,
-    config_of,
     confirm,
     mutating,
+    operation_options,
     output_option,
     run,
-    timeout_option,
 )
 from kfctl.cli.rollout_options import duration_option, rollout_options
 
@@ -49,8 +48,8 @@ def command() -> None:
     "--host", "hosts", multiple=True, metavar="HOST", help="Show only the certificates on this host. Can be repeated."
 )
 @output_option
-@click.pass_context
-def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> None:
+@click.pass_obj
+def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
     """List certificates and their expiration dates.
 
     For every certificate on every host, the output also shows the CA that signed it and whether the component is
@@ -69,7 +68,7 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
     from kfctl.output.certificates import page, rows
     from kfctl.output.formatting import echo_json
 
-    overview = call(config_of(context), lambda client: client.overview(HostQuery(names=hosts)))
+    overview = call(config, lambda client: client.overview(HostQuery(names=hosts)))
     found = rows(overview, hosts)
     if output == "json":
         echo_json([{"host": host, "certificate": each} for host, each in found])
@@ -86,12 +85,10 @@ def list_(context: click.Context, hosts: tuple[str, ...], output: Output) -> Non
     help="Renew only on this host. Can be repeated. Defaults to all control-plane hosts.",
 )
 @rollout_options
-@timeout_option("30m")
-@mutating()
-@output_option
-@click.pass_context
+@operation_options("30m")
+@click.pass_obj
 def renew(
-    context: click.Context,
+    config: Path,
     hosts: tuple[str, ...],
     rollout: RolloutOptions,
     timeout: float,
@@ -117,7 +114,7 @@ def renew(
     from kfctl.actions.operation import perform
 
     arguments = rollout.applied_to(RenewArguments(hosts=hosts))
-    run(perform(config_of(context), "renew", arguments, timeout, dry_run, output))
+    run(perform(config, "renew", arguments, timeout, dry_run, output))
 
 
 @command.command()
@@ -128,8 +125,8 @@ def renew(
     help="Write each CSR to DIR/CA/NAME.csr.",
 )
 @output_option
-@click.pass_context
-def csr(context: click.Context, output_dir: Path | None, output: Output) -> None:
+@click.pass_obj
+def csr(config: Path, output_dir: Path | None, output: Output) -> None:
     """List or export the CSRs for an external CA to sign.
 
     This command applies only to clusters that use an external CA. The coordinator has already checked that each
@@ -148,7 +145,7 @@ def csr(context: click.Context, output_dir: Path | None, output: Output) -> None
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    found = call(config_of(context), lambda client: client.overview(NO_HOSTS)).csrs
+    found = call(config, lambda client: client.overview(NO_HOSTS)).csrs
     if output_dir is not None:
         for each in found:
             files.write(output_dir.absolute() / each.ca / f"{each.name}.csr", each.csr)
@@ -165,8 +162,8 @@ def csr(context: click.Context, output_dir: Path | None, output: Output) -> None
 @click.argument("paths", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path))
 @mutating()
 @output_option
-@click.pass_context
-def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def import_(config: Path, paths: tuple[Path, ...], dry_run: bool, output: Output) -> None:
     """Import certificates signed by an external CA.
 
     Each FILE is a PEM certificate for a CSR from `kfctl certs csr`. If any certificate is invalid, none is imported.
@@ -183,7 +180,7 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
     from kfctl.output.certificates import read
 
     arguments = ImportArguments({str(path): read(path) for path in paths})
-    run(perform(config_of(context), "import-certificates", arguments, 60.0, dry_run, output))
+    run(perform(config, "import-certificates", arguments, 60.0, dry_run, output))
 
 
 @command.command()
@@ -213,9 +210,7 @@ def import_(context: click.Context, paths: tuple[Path, ...], dry_run: bool, outp
     "--grace-period", TOKEN_REFRESH_S, "For sa-key: how long tokens of the old key remain valid after the use step."
 )
 @rollout_options
-@timeout_option("6h")
-@mutating(yes=SKIP_PROMPT)
-@output_option
+@operation_options("6h", yes=SKIP_PROMPT)
 @click.pass_context
 def rotate(
     context: click.Context,
@@ -274,7 +269,7 @@ def rotate(
     from kfctl.actions.operation import perform
 
     _require_applicable_flags(context, key)
-    start = functools.partial(perform, config_of(context), timeout=timeout, dry_run=dry_run, output=output)
+    start = functools.partial(perform, context.obj, timeout=timeout, dry_run=dry_run, output=output)
     ask = None if yes or dry_run else confirm
     if key == "vip-key":
         run(start("vip-rotate-key", operation.VipRotateKeyArguments()))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.cli.options import Output, output_option, run
 from kfctl.commands.apply import apply_options
 
 
@@ -23,8 +23,8 @@ def command() -> None:
 @click.option(
     "-o", "--output", type=click.Choice(["yaml", "json"]), default="yaml", show_default=True, help="Output format."
 )
-@click.pass_context
-def view(context: click.Context, output: str) -> None:
+@click.pass_obj
+def view(config: Path, output: str) -> None:
     """Print the running cluster as a cluster.yaml.
 
     The output has every setting and every host, including the changes of other commands. Applying it changes nothing.
@@ -45,7 +45,7 @@ def view(context: click.Context, output: str) -> None:
 
     from kfctl.api.client import call
 
-    data = call(config_of(context), lambda client: client.cluster_file())
+    data = call(config, lambda client: client.cluster_file())
     text = json.dumps(data, indent=2, ensure_ascii=False) if output == "json" else dump(data, sort_keys=False)
     click.echo(text.rstrip("\n"))
 
@@ -53,8 +53,8 @@ def view(context: click.Context, output: str) -> None:
 @command.command()
 @output_option
 @apply_options
-@click.pass_context
-def edit(context: click.Context, output: Output, apply_file: Callable[[Path, Output], bool]) -> None:
+@click.pass_obj
+def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool]) -> None:
     """Edit the settings of the running cluster, and apply them.
 
     The command opens the output of `kfctl config view` in the editor that KUBE_EDITOR, VISUAL or EDITOR names. When you
@@ -73,7 +73,7 @@ def edit(context: click.Context, output: Output, apply_file: Callable[[Path, Out
     """
     from kfctl.actions.edit import edit
 
-    edit(config_of(context), output, apply_file)
+    edit(config, output, apply_file)
 
 
 @command.command("print-defaults")

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.cli.options import Output, output_option, run
 
 
 @click.command()
 @click.option("--port", type=click.IntRange(1, 65535), help="Port to listen on. By default, a free port.")
 @output_option
-@click.pass_context
-def command(context: click.Context, port: int | None, output: Output) -> None:
+@click.pass_obj
+def command(config: Path, port: int | None, output: Output) -> None:
     """Show the cluster live in a browser.
 
     The command serves a read-only page on 127.0.0.1 until you stop it, and prints a URL that works once. The page shows
@@ -31,4 +32,4 @@ def command(context: click.Context, port: int | None, output: Output) -> None:
     from kfctl.actions.dashboard import serve
 
     with contextlib.suppress(KeyboardInterrupt):
-        run(serve(config_of(context), port or 0, output))
+        run(serve(config, port or 0, output))

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kfctl.cli.host_options import host_selectors, query_of
-from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.cli.options import Output, output_option, run
 
 
 @click.command()
@@ -43,7 +43,7 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     from kfctl.cli.exit_codes import FAILED
     from kfctl.output.formatting import echo_json
 
-    findings = run(examine(config_of(context), query_of(**selectors, limit=0), quiet=output == "json"))
+    findings = run(examine(context.obj, query_of(**selectors, limit=0), quiet=output == "json"))
     if output == "json":
         echo_json(findings)
     else:

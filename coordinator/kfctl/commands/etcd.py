@@ -9,12 +9,10 @@ import click
 from kfctl.cli.options import (
     SKIP_PROMPT,
     Output,
-    config_of,
     confirm,
-    mutating,
+    operation_options,
     output_option,
     run,
-    timeout_option,
 )
 
 
@@ -30,11 +28,9 @@ def command() -> None:
 @command.command()
 @click.argument("host")
 @click.option("--force", is_flag=True, help="Rebuild the member even if it reports that it is healthy.")
-@timeout_option("20m")
-@mutating()
-@output_option
-@click.pass_context
-def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("20m")
+@click.pass_obj
+def rebuild(config: Path, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Rebuild an etcd member from the other members.
 
     The member on HOST is removed from the etcd cluster and joins again with an empty data directory. Its old data is
@@ -52,15 +48,13 @@ def rebuild(context: click.Context, host: str, force: bool, timeout: float, dry_
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
+    run(perform(config, "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, dry_run, output))
 
 
 @command.command()
-@timeout_option("60m")
-@mutating()
-@output_option
-@click.pass_context
-def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("60m")
+@click.pass_obj
+def defrag(config: Path, timeout: float, dry_run: bool, output: Output) -> None:
     """Compact and defragment etcd to free disk space.
 
     The command discards old revisions, defragments one member at a time, and clears the NOSPACE alarm. Current data is
@@ -76,7 +70,7 @@ def defrag(context: click.Context, timeout: float, dry_run: bool, output: Output
     """
     from kfctl.actions.leaderless import defragment
 
-    run(defragment(config_of(context), timeout, dry_run, output))
+    run(defragment(config, timeout, dry_run, output))
 
 
 @command.group()
@@ -93,11 +87,9 @@ def snapshot() -> None:
 
 @snapshot.command()
 @click.argument("name", required=False, default="")
-@timeout_option("30m")
-@mutating()
-@output_option
-@click.pass_context
-def save(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("30m")
+@click.pass_obj
+def save(config: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Save and verify an etcd snapshot.
 
     The snapshot is verified with a test restore, encrypted, and copied to every control-plane host. It is also uploaded
@@ -115,20 +107,16 @@ def save(context: click.Context, name: str, timeout: float, dry_run: bool, outpu
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "etcd-snapshot", SnapshotArguments(name), timeout, dry_run, output))
+    run(perform(config, "etcd-snapshot", SnapshotArguments(name), timeout, dry_run, output))
 
 
 @snapshot.command()
 @click.argument("source", metavar="[FILE]", required=False, default="")
 @click.argument("name", required=False, default="")
 @click.option("--from-s3", is_flag=True, help="Download the snapshot from the cluster's S3 store. Omit FILE.")
-@timeout_option("60m")
-@mutating(dry_run="Print what would be done. With --from-s3, also list the snapshots in S3.")
-@output_option
-@click.pass_context
-def add(
-    context: click.Context, source: str, name: str, from_s3: bool, timeout: float, dry_run: bool, output: Output
-) -> None:
+@operation_options("60m", dry_run="Print what would be done. With --from-s3, also list the snapshots in S3.")
+@click.pass_obj
+def add(config: Path, source: str, name: str, from_s3: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Import an etcd snapshot from a file or from S3.
 
     FILE can be a snapshot or a backup of this cluster, or a file from
@@ -156,7 +144,7 @@ def add(
 
     if name if from_s3 else not source:
         raise click.UsageError("specify either FILE or --from-s3")
-    config, file = config_of(context), Path(source).resolve()
+    file = Path(source).resolve()
     if from_s3:  # the only argument is the name
         run(perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(source), timeout, dry_run, output))
         return
@@ -174,8 +162,8 @@ def add(
 
 @snapshot.command("list")
 @output_option
-@click.pass_context
-def list_snapshots(context: click.Context, output: Output) -> None:
+@click.pass_obj
+def list_snapshots(config: Path, output: Output) -> None:
     """List etcd snapshots, oldest first.
 
     The VERIFIED column shows when a snapshot last passed a test restore. It shows "no" if the file is damaged, or is
@@ -190,7 +178,7 @@ def list_snapshots(context: click.Context, output: Output) -> None:
     from kfctl.actions.leaderless import snapshots
     from kfctl.output.formatting import clock, columns, echo_json, size
 
-    found = run(snapshots(config_of(context)))
+    found = run(snapshots(config))
     if output == "json":
         echo_json(found)
         return
@@ -214,11 +202,9 @@ def list_snapshots(context: click.Context, output: Output) -> None:
 
 @snapshot.command()
 @click.argument("name")
-@timeout_option("30m")
-@mutating()
-@output_option
-@click.pass_context
-def verify(context: click.Context, name: str, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("30m")
+@click.pass_obj
+def verify(config: Path, name: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Verify an etcd snapshot with a test restore.
 
     The command tests the coordinator's copy of the snapshot NAME. It does not affect the running etcd cluster.
@@ -232,16 +218,14 @@ def verify(context: click.Context, name: str, timeout: float, dry_run: bool, out
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
+    run(perform(config, "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, dry_run, output))
 
 
 @snapshot.command()
 @click.argument("name")
-@timeout_option("30m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("30m", yes=SKIP_PROMPT)
+@click.pass_obj
+def delete(config: Path, name: str, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Delete an etcd snapshot.
 
     The snapshot NAME is permanently deleted from the coordinator, from every control-plane host and from S3.
@@ -257,4 +241,4 @@ def delete(context: click.Context, name: str, yes: bool, timeout: float, dry_run
 
     if not yes and not dry_run:
         confirm(f"Permanently delete all copies of snapshot {name}?")
-    run(perform(config_of(context), "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, dry_run, output))
+    run(perform(config, "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, dry_run, output))

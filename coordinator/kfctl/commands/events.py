@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.cli.options import Output, output_option, run
 
 
 @click.command()
 @click.option("-f", "--follow", is_flag=True, help="Keep streaming new events.")
 @click.option("--host", default="", metavar="HOST", help="Show only the events of this host.")
 @output_option
-@click.pass_context
-def command(context: click.Context, follow: bool, host: str, output: Output) -> None:
+@click.pass_obj
+def command(config: Path, follow: bool, host: str, output: Output) -> None:
     """Show events from the cluster's hosts.
 
     Events record what the agents and the coordinator detected and changed, oldest first. A planned change has the
@@ -28,4 +30,4 @@ def command(context: click.Context, follow: bool, host: str, output: Output) -> 
     """
     from kfctl.actions.events import show_events
 
-    run(show_events(config_of(context), host, follow, output))
+    run(show_events(config, host, follow, output))

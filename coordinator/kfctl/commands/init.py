@@ -11,12 +11,9 @@ from kubefort.model.versions import DEFAULT
 
 from kfctl.cli.options import (
     Output,
-    config_of,
     ignore_option,
-    mutating,
-    output_option,
+    operation_options,
     run,
-    timeout_option,
 )
 from kfctl.cli.source_options import Sources, source_options
 
@@ -82,9 +79,7 @@ from kfctl.cli.source_options import Sources, source_options
 )
 @source_options
 @ignore_option
-@timeout_option("30m")
-@mutating()
-@output_option
+@operation_options("30m")
 @click.pass_context
 def command(
     context: click.Context,
@@ -130,7 +125,7 @@ def command(
     from kfctl.actions.init_config import InitOptions
 
     options = InitOptions(
-        operator_config=config_of(context),
+        operator_config=context.obj,
         cluster_file=config,
         address=advertise_address or "",
         vip=vip or "",

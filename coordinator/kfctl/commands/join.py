@@ -7,7 +7,13 @@ from typing import BinaryIO
 
 import click
 
-from kfctl.cli.options import DURATION, Output, ignore_option, mutating, output_option, run, timeout_option
+from kfctl.cli.options import (
+    DURATION,
+    Output,
+    ignore_option,
+    operation_options,
+    run,
+)
 
 TOKEN_VARIABLE = "KUBEFORT_TOKEN"  # noqa: S105 - a name
 
@@ -51,9 +57,7 @@ def read_token(given: str | None, file: BinaryIO | None) -> str:
     "command does not wait.",
 )
 @ignore_option
-@timeout_option("20m")
-@mutating()
-@output_option
+@operation_options("20m")
 def command(
     address: str,
     token: str | None,

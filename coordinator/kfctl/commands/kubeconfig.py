@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import DURATION, config_of, run
+from kfctl.cli.options import DURATION, run
 
 
 @click.command()
@@ -26,10 +26,8 @@ from kfctl.cli.options import DURATION, config_of, run
     help="Write the kubeconfig to this file, with mode 0600. An existing file is overwritten only if it is "
     "a kubeconfig for this cluster and user alone, with the same CA.",
 )
-@click.pass_context
-def command(
-    context: click.Context, user: str | None, groups: tuple[str, ...], ttl: float | None, file: Path | None
-) -> None:
+@click.pass_obj
+def command(config: Path, user: str | None, groups: tuple[str, ...], ttl: float | None, file: Path | None) -> None:
     """Generate a kubeconfig for an administrator or a user.
 
     kfctl generates a private key on this machine and asks the coordinator to sign a client certificate for it. The key
@@ -55,7 +53,7 @@ def command(
 
     if groups and user is None:
         raise click.UsageError("--group requires --user")
-    content, summary = run(issue(config_of(context), user, groups, ttl or 0.0))
+    content, summary = run(issue(config, user, groups, ttl or 0.0))
     if file is None:
         click.echo(content, nl=False)
         click.echo(summary, err=True)

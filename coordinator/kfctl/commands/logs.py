@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, output_option, run
+from kfctl.cli.options import DURATION, Output, output_option, run
 
 
 @click.command()
@@ -65,5 +65,5 @@ def command(
 
     query = LogQuery(component, follow, tail, previous=previous)
     selected = tuple(dict.fromkeys(hosts))
-    if not run(show_logs(config_of(context), query, selected, ago=since, timestamps=timestamps, output=output)):
+    if not run(show_logs(context.obj, query, selected, ago=since, timestamps=timestamps, output=output)):
         context.exit(FAILED)

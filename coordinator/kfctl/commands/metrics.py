@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run
+from kfctl.cli.options import Output, mutating, output_option, run
 
 
 @click.group()
@@ -24,8 +24,8 @@ def command() -> None:
 @click.option("--group", default="", metavar="GROUP", help="Group that may read the private key, such as prometheus.")
 @mutating()
 @output_option
-@click.pass_context
-def setup(context: click.Context, directory: Path, name: str, group: str, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def setup(config: Path, directory: Path, name: str, group: str, dry_run: bool, output: Output) -> None:
     """Write credentials for Prometheus, and print its scrape configuration.
 
     The first run needs the role admin. It creates a viewer, and writes its key, the fleet CA and the coordinators'
@@ -42,7 +42,7 @@ def setup(context: click.Context, directory: Path, name: str, group: str, dry_ru
     from kfctl.actions import metrics
     from kfctl.output.formatting import print_result
 
-    done = run(metrics.setup(config_of(context), directory.absolute(), name, group, dry_run=dry_run))
+    done = run(metrics.setup(config, directory.absolute(), name, group, dry_run=dry_run))
     verb = ("create" if done.created else "update") if dry_run else ("created" if done.created else "updated")
     if output == "text":
         note = f"{'would ' if dry_run else ''}{verb} the credentials of the viewer {done.name} in {directory}"

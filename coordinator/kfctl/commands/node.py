@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 from kubefort.model.document import Document
 from kubefort.model.operation import (
@@ -17,12 +19,11 @@ from kfctl.cli.options import (
     DURATION,
     SKIP_PROMPT,
     Output,
-    config_of,
     confirm,
     mutating,
+    operation_options,
     output_option,
     run,
-    timeout_option,
 )
 from kfctl.cli.rollout_options import drain_options
 from kfctl.commands.restart import reboot
@@ -38,11 +39,9 @@ command.add_command(reboot)
 
 @command.command()
 @click.argument("host")
-@timeout_option("2m")
-@mutating()
-@output_option
-@click.pass_context
-def cordon(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("2m")
+@click.pass_obj
+def cordon(config: Path, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Mark a node as unschedulable.
 
     Pods that already run on HOST keep running.
@@ -52,16 +51,14 @@ def cordon(context: click.Context, host: str, timeout: float, dry_run: bool, out
       # Stop scheduling new pods on w1
       kfctl node cordon w1
     """
-    _perform(context, "cordon", NodeArguments(host), timeout, dry_run, output)
+    _perform(config, "cordon", NodeArguments(host), timeout, dry_run, output)
 
 
 @command.command()
 @click.argument("host")
-@timeout_option("2m")
-@mutating()
-@output_option
-@click.pass_context
-def uncordon(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("2m")
+@click.pass_obj
+def uncordon(config: Path, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Mark a node as schedulable.
 
     \b
@@ -69,18 +66,16 @@ def uncordon(context: click.Context, host: str, timeout: float, dry_run: bool, o
       # Allow new pods on w1 after maintenance
       kfctl node uncordon w1
     """
-    _perform(context, "uncordon", NodeArguments(host), timeout, dry_run, output)
+    _perform(config, "uncordon", NodeArguments(host), timeout, dry_run, output)
 
 
 @command.command()
 @click.argument("host")
 @drain_options
-@timeout_option("2h")
-@mutating()
-@output_option
-@click.pass_context
+@operation_options("2h")
+@click.pass_obj
 def drain(
-    context: click.Context,
+    config: Path,
     host: str,
     drain: DrainSettings,
     timeout: float,
@@ -99,19 +94,15 @@ def drain(
       # Delete the pods that could not be evicted within 5 minutes
       kfctl node drain w1 --drain-timeout 5m --on-drain-timeout delete
     """
-    _perform(context, "drain", NodeArguments(host, drain), timeout, dry_run, output)
+    _perform(config, "drain", NodeArguments(host, drain), timeout, dry_run, output)
 
 
 @command.command()
 @click.argument("host")
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY- ...")
-@timeout_option("2m")
-@mutating()
-@output_option
-@click.pass_context
-def label(
-    context: click.Context, host: str, labels: tuple[str, ...], timeout: float, dry_run: bool, output: Output
-) -> None:
+@operation_options("2m")
+@click.pass_obj
+def label(config: Path, host: str, labels: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
     """Add, update or remove the labels of a node.
 
     KEY=VALUE sets a label, and KEY- removes it. Unlike labels set with `kubectl label`, these labels are stored by the
@@ -124,19 +115,15 @@ def label(
     """
     from kfctl.actions.labels import labels_of
 
-    _perform(context, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
+    _perform(config, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, dry_run, output)
 
 
 @command.command()
 @click.argument("host")
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT|KEY[:EFFECT]- ...")
-@timeout_option("2m")
-@mutating()
-@output_option
-@click.pass_context
-def taint(
-    context: click.Context, host: str, taints: tuple[str, ...], timeout: float, dry_run: bool, output: Output
-) -> None:
+@operation_options("2m")
+@click.pass_obj
+def taint(config: Path, host: str, taints: tuple[str, ...], timeout: float, dry_run: bool, output: Output) -> None:
     """Add, update or remove the taints of a node.
 
     KEY[=VALUE]:EFFECT sets a taint. KEY- or KEY:EFFECT- removes it. Unlike taints set with `kubectl taint`, these
@@ -152,7 +139,7 @@ def taint(
     from kfctl.actions.labels import taints_of
 
     added, removed = taints_of(taints)
-    _perform(context, "label", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
+    _perform(config, "label", LabelArguments(host, NodeChange({}, added, removed)), timeout, dry_run, output)
 
 
 @command.command()
@@ -167,12 +154,10 @@ def taint(
     help="Print the join command for a host that gets the role, labels and taints of the failed HOST.",
 )
 @drain_options
-@timeout_option("2h")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
+@operation_options("2h", yes=SKIP_PROMPT)
+@click.pass_obj
 def remove(
-    context: click.Context,
+    config: Path,
     host: str,
     no_drain: bool,
     force: bool,
@@ -223,19 +208,19 @@ def remove(
         raise click.UsageError("--replace-with cannot be used with --force")
     arguments = ResetArguments(host, force, None if no_drain or successor else drain, successor)
     if dry_run:
-        _perform(context, "reset", arguments, timeout, dry_run, output)
+        _perform(config, "reset", arguments, timeout, dry_run, output)
         return
     if not yes:
         confirm(membership.question(arguments))
-    run((membership.replace if successor else membership.remove)(config_of(context), arguments, timeout, output))
+    run((membership.replace if successor else membership.remove)(config, arguments, timeout, output))
 
 
 @command.command()
 @click.argument("host")
 @mutating(yes=SKIP_PROMPT)
 @output_option
-@click.pass_context
-def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def revoke(config: Path, host: str, yes: bool, dry_run: bool, output: Output) -> None:
     """Revoke the client certificate of a host's agent.
 
     The agent on HOST can no longer connect to the coordinator. Its Kubernetes components keep running, but kfctl cannot
@@ -256,7 +241,6 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    config = config_of(context)
     if not dry_run:
         if not yes:
             confirm(f"Revoke the agent certificate of {host}? kfctl cannot manage the host until you readmit it.")
@@ -272,8 +256,8 @@ def revoke(context: click.Context, host: str, yes: bool, dry_run: bool, output: 
 @click.argument("host")
 @mutating()
 @output_option
-@click.pass_context
-def readmit(context: click.Context, host: str, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def readmit(config: Path, host: str, dry_run: bool, output: Output) -> None:
     """Readmit a host with an expired or revoked certificate.
 
     The command creates a join token and prints a `kfctl join` command. Run that as root on HOST to give its agent a new
@@ -286,7 +270,7 @@ def readmit(context: click.Context, host: str, dry_run: bool, output: Output) ->
     """
     from kfctl.actions.membership import readmit
 
-    run(readmit(config_of(context), host, dry_run, output))
+    run(readmit(config, host, dry_run, output))
 
 
 @command.command()
@@ -301,8 +285,8 @@ def readmit(context: click.Context, host: str, dry_run: bool, output: Output) ->
 )
 @mutating()
 @output_option
-@click.pass_context
-def pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     """Pause reconciliation on a host.
 
     Use this command before you change HOST by hand. The agent keeps reporting drift but does not repair it, even after
@@ -316,15 +300,15 @@ def pause(context: click.Context, host: str, seconds: float, dry_run: bool, outp
       # Pause cp1 for two hours
       kfctl node pause cp1 --duration 2h
     """
-    _pause(context, host, seconds, dry_run, output)
+    _pause(config, host, seconds, dry_run, output)
 
 
 @command.command()
 @click.argument("host")
 @mutating()
 @output_option
-@click.pass_context
-def unpause(context: click.Context, host: str, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def unpause(config: Path, host: str, dry_run: bool, output: Output) -> None:
     """Resume reconciliation on a paused host.
 
     The agent reverts manual changes to everything that it manages on HOST. To see those changes first, run
@@ -335,7 +319,7 @@ def unpause(context: click.Context, host: str, dry_run: bool, output: Output) ->
       # Resume reconciliation on cp1
       kfctl node unpause cp1
     """
-    _pause(context, host, 0.0, dry_run, output)
+    _pause(config, host, 0.0, dry_run, output)
 
 
 @command.group()
@@ -346,8 +330,8 @@ def power() -> None:
 @power.command()
 @click.argument("host")
 @output_option
-@click.pass_context
-def status(context: click.Context, host: str, output: Output) -> None:
+@click.pass_obj
+def status(config: Path, host: str, output: Output) -> None:
     """Ask a host's BMC whether the host is on.
 
     The command fails if the BMC does not respond, or if it belongs to another machine.
@@ -359,17 +343,15 @@ def status(context: click.Context, host: str, output: Output) -> None:
     """
     from kfctl.actions.power import show
 
-    run(show(config_of(context), host, output))
+    run(show(config, host, output))
 
 
 @power.command()
 @click.argument("host")
 @click.option("--force", is_flag=True, help="Power on a fenced host even if its old pods have not been deleted yet.")
-@timeout_option("5m")
-@mutating()
-@output_option
-@click.pass_context
-def on(context: click.Context, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("5m")
+@click.pass_obj
+def on(config: Path, host: str, force: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Power on a host.
 
     The command does not wait for HOST to boot. It needs neither the Kubernetes API nor an etcd quorum. If no
@@ -382,7 +364,7 @@ def on(context: click.Context, host: str, force: bool, timeout: float, dry_run: 
     """
     from kfctl.actions.power import power_on
 
-    run(power_on(config_of(context), PowerArguments(host, "on", force), timeout, dry_run, output))
+    run(power_on(config, PowerArguments(host, "on", force), timeout, dry_run, output))
 
 
 _force_option = click.option("--force", is_flag=True, help="Cut the power even if etcd would lose quorum.")
@@ -391,13 +373,9 @@ _force_option = click.option("--force", is_flag=True, help="Cut the power even i
 @power.command()
 @click.argument("host")
 @_force_option
-@timeout_option("5m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def off(
-    context: click.Context, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output
-) -> None:
+@operation_options("5m", yes=SKIP_PROMPT)
+@click.pass_obj
+def off(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Cut the power of a host.
 
     HOST is not drained or shut down, and stays off until you power it on. Its StatefulSet pods do not move: for that,
@@ -408,19 +386,15 @@ def off(
       # Power off w1 after a drain
       kfctl node power off w1
     """
-    _cut_power(context, PowerArguments(host, "off", force), yes, timeout, dry_run, output)
+    _cut_power(config, PowerArguments(host, "off", force), yes, timeout, dry_run, output)
 
 
 @power.command()
 @click.argument("host")
 @_force_option
-@timeout_option("5m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
-def cycle(
-    context: click.Context, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output
-) -> None:
+@operation_options("5m", yes=SKIP_PROMPT)
+@click.pass_obj
+def cycle(config: Path, host: str, force: bool, yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Cut the power of a host, and power it on again.
 
     Use this command for a host that hangs. For a host that works, use `kfctl node reboot`, which drains it first.
@@ -430,19 +404,17 @@ def cycle(
       # Restart w1, which no longer responds
       kfctl node power cycle w1
     """
-    _cut_power(context, PowerArguments(host, "cycle", force), yes, timeout, dry_run, output)
+    _cut_power(config, PowerArguments(host, "cycle", force), yes, timeout, dry_run, output)
 
 
 @command.command()
 @click.argument("host")
 @click.option("--confirm-off", is_flag=True, help="Confirm that you have switched HOST off, instead of using its BMC.")
 @_force_option
-@timeout_option("20m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
+@operation_options("20m", yes=SKIP_PROMPT)
+@click.pass_obj
 def fence(
-    context: click.Context,
+    config: Path,
     host: str,
     confirm_off: bool,
     force: bool,
@@ -465,11 +437,11 @@ def fence(
       # Fence w2, which has no BMC, after you have unplugged it
       kfctl node fence w2 --confirm-off
     """
-    _cut_power(context, FenceArguments(host, confirm_off, force), yes, timeout, dry_run, output)
+    _cut_power(config, FenceArguments(host, confirm_off, force), yes, timeout, dry_run, output)
 
 
 def _cut_power(
-    context: click.Context,
+    config: Path,
     arguments: PowerArguments | FenceArguments,
     yes: bool,
     timeout: float,
@@ -479,17 +451,16 @@ def _cut_power(
     from kfctl.actions.operation import perform
 
     kind = "node-power" if isinstance(arguments, PowerArguments) else "node-fence"
-    run(perform(config_of(context), kind, arguments, timeout, dry_run, output, None if yes else confirm))
+    run(perform(config, kind, arguments, timeout, dry_run, output, None if yes else confirm))
 
 
-def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, output: Output) -> None:
+def _pause(config: Path, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     from kubefort.errors import Refused
     from kubefort.model.fleet import HostQuery
 
     from kfctl.api.client import call
     from kfctl.output.formatting import duration, print_result
 
-    config = config_of(context)
     if not dry_run:
         call(config, lambda client: client.pause_host(host, seconds))
         text = f"{host} is paused for {duration(seconds)}" if seconds else f"{host} is no longer paused"
@@ -501,9 +472,7 @@ def _pause(context: click.Context, host: str, seconds: float, dry_run: bool, out
         raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 
 
-def _perform(
-    context: click.Context, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output
-) -> None:
+def _perform(config: Path, kind: str, arguments: Document, timeout: float, dry_run: bool, output: Output) -> None:
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), kind, arguments, timeout, dry_run, output))
+    run(perform(config, kind, arguments, timeout, dry_run, output))

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import click
 
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
-from kfctl.cli.options import Output, config_of, output_option
+from kfctl.cli.options import Output, output_option
 
 
 @click.command()
 @host_selectors
 @state_option
 @output_option
-@click.pass_context
-def command(context: click.Context, /, output: Output, **selectors: Any) -> None:
+@click.pass_obj
+def command(config: Path, /, output: Output, **selectors: Any) -> None:
     """List the cluster's hosts.
 
     The output shows each host's role, address, stage (how far it has joined; "node" means fully joined) and status,
@@ -38,7 +39,7 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     from kfctl.output.status import SCREENFUL, counts, hosts
 
     query = query_of(**selectors)
-    overview = call(config_of(context), lambda client: client.overview(query))
+    overview = call(config, lambda client: client.overview(query))
     require_found(overview)
     if output == "json":
         echo_json(overview.hosts)

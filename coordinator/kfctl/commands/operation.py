@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
 from kfctl.cli.options import (
     Output,
-    config_of,
     ignore_option,
     mutating,
+    operation_options,
     output_option,
     run,
     timeout_option,
@@ -31,8 +33,8 @@ def command() -> None:
 
 @command.command("list")
 @output_option
-@click.pass_context
-def list_operations(context: click.Context, output: Output) -> None:
+@click.pass_obj
+def list_operations(config: Path, output: Output) -> None:
     """List operations, oldest first.
 
     The output shows each operation's status, who requested it, and why it failed or what it is waiting for.
@@ -56,7 +58,7 @@ def list_operations(context: click.Context, output: Output) -> None:
         note = o.error.partition("\n")[0] or (f"waiting for {waiting}" if waiting and o.status == "running" else "")
         return o.id, o.title, o.status, o.requested_by, clock(o.created), elapsed, note
 
-    overview = call(config_of(context), lambda client: client.overview(NO_HOSTS))
+    overview = call(config, lambda client: client.overview(NO_HOSTS))
     operations = sorted(overview.operations, key=lambda operation: operation.created)
     if output == "json":
         echo_json(operations)
@@ -69,8 +71,8 @@ def list_operations(context: click.Context, output: Output) -> None:
 @click.argument("id", required=False)
 @timeout_option("60m")
 @output_option
-@click.pass_context
-def watch(context: click.Context, id: str | None, timeout: float, output: Output) -> None:
+@click.pass_obj
+def watch(config: Path, id: str | None, timeout: float, output: Output) -> None:
     """Show the progress of an operation until it ends.
 
     Without ID, the command watches the oldest running operation. Pressing Ctrl-C does not stop the operation.
@@ -82,15 +84,15 @@ def watch(context: click.Context, id: str | None, timeout: float, output: Output
     """
     from kfctl.actions.operation import watch_operation
 
-    run(watch_operation(config_of(context), id, timeout, output))
+    run(watch_operation(config, id, timeout, output))
 
 
 @command.command()
 @click.argument("id", required=False)
 @mutating()
 @output_option
-@click.pass_context
-def abort(context: click.Context, id: str | None, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def abort(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
     """Abort an operation at the next safe point.
 
     Completed phases are not undone. To continue the operation later, run `kfctl operation resume`. After you
@@ -106,11 +108,11 @@ def abort(context: click.Context, id: str | None, dry_run: bool, output: Output)
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    id = id or _only(context, "abort")
+    id = id or _only(config, "abort")
     if dry_run:
-        _print_dry_run(context, "abort", id, output)
+        _print_dry_run(config, "abort", id, output)
         return
-    operation = call(config_of(context), lambda client: client.abort(id))
+    operation = call(config, lambda client: client.abort(id))
     print_result(output, f"{operation.title}: {operation.status}", operation.status, id=id)
 
 
@@ -118,8 +120,8 @@ def abort(context: click.Context, id: str | None, dry_run: bool, output: Output)
 @click.argument("id", required=False)
 @mutating()
 @output_option
-@click.pass_context
-def pause(context: click.Context, id: str | None, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def pause(config: Path, id: str | None, dry_run: bool, output: Output) -> None:
     """Pause an operation after its current phase.
 
     To continue the operation, run `kfctl operation resume`.
@@ -134,11 +136,11 @@ def pause(context: click.Context, id: str | None, dry_run: bool, output: Output)
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    id = id or _only(context, "pause")
+    id = id or _only(config, "pause")
     if dry_run:
-        _print_dry_run(context, "pause", id, output)
+        _print_dry_run(config, "pause", id, output)
         return
-    operation = call(config_of(context), lambda client: client.pause(id))
+    operation = call(config, lambda client: client.pause(id))
     phase = next((phase.title for phase in operation.phases if phase.status == "running"), "")
     text = f"{operation.title}: " + (f"will pause after: {phase}" if phase else operation.status)
     print_result(output, text, operation.status, id=id, stopsAfter=phase)
@@ -147,12 +149,10 @@ def pause(context: click.Context, id: str | None, dry_run: bool, output: Output)
 @command.command()
 @click.argument("id", required=False)
 @ignore_option
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
+@operation_options("4h")
+@click.pass_obj
 def resume(
-    context: click.Context, id: str | None, ignored: tuple[str, ...], timeout: float, dry_run: bool, output: Output
+    config: Path, id: str | None, ignored: tuple[str, ...], timeout: float, dry_run: bool, output: Output
 ) -> None:
     """Resume a failed, paused or aborted operation.
 
@@ -168,23 +168,23 @@ def resume(
     """
     from kfctl.actions.operation import resume_operation
 
-    id = id or _only(context, "resume")
+    id = id or _only(config, "resume")
     if dry_run:
-        _print_dry_run(context, "resume", id, output)
+        _print_dry_run(config, "resume", id, output)
         return
-    run(resume_operation(config_of(context), id, ignored, timeout, output))
+    run(resume_operation(config, id, ignored, timeout, output))
 
 
-def _only(context: click.Context, verb: str) -> str:
+def _only(config: Path, verb: str) -> str:
     from kubefort.model.fleet import NO_HOSTS
 
     from kfctl.actions.operation import only_candidate
     from kfctl.api.client import call
 
-    return only_candidate(call(config_of(context), lambda client: client.overview(NO_HOSTS)).operations, verb)
+    return only_candidate(call(config, lambda client: client.overview(NO_HOSTS)).operations, verb)
 
 
-def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -> None:
+def _print_dry_run(config: Path, verb: str, id: str, output: Output) -> None:
     """Print the dry-run result of `verb` for operation `id`, with its remaining phases."""
     from kubefort.errors import Refused
     from kubefort.model.fleet import NO_HOSTS
@@ -192,12 +192,12 @@ def _print_dry_run(context: click.Context, verb: str, id: str, output: Output) -
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    overview = call(config_of(context), lambda client: client.overview(NO_HOSTS))
+    overview = call(config, lambda client: client.overview(NO_HOSTS))
     operation = next((each for each in overview.operations if each.id == id), None)
     if operation is None:
         raise Refused(f"operation {id} not found", "run `kfctl operation list` to list the operations")
     if operation.later_phases:
-        operation = call(config_of(context), lambda client: client.operation(id))
+        operation = call(config, lambda client: client.operation(id))
     left = [phase.title for phase in operation.phases if phase.status != "done"]
     text = "\n  ".join([f"would {verb} {operation.title} ({operation.status}); remaining phases:", *left])
     print_result(output, text, "dry-run", id=id, left=left)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import SKIP_PROMPT, Output, config_of, confirm, mutating, output_option
+from kfctl.cli.options import SKIP_PROMPT, Output, confirm, mutating, output_option
 
 ROLES = ["viewer", "operator", "admin"]
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -25,8 +25,8 @@ def command() -> None:
 
 @command.command("list")
 @output_option
-@click.pass_context
-def list_operators(context: click.Context, output: Output) -> None:
+@click.pass_obj
+def list_operators(config: Path, output: Output) -> None:
     """List the operators and their roles.
 
     An asterisk marks the operator that you are authenticated as.
@@ -39,7 +39,7 @@ def list_operators(context: click.Context, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import columns, echo_json
 
-    found = call(config_of(context), lambda client: client.operators())
+    found = call(config, lambda client: client.operators())
     if output == "json":
         echo_json(
             [
@@ -55,8 +55,8 @@ def list_operators(context: click.Context, output: Output) -> None:
 @command.command()
 @mutating()
 @output_option
-@click.pass_context
-def request(context: click.Context, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def request(config: Path, dry_run: bool, output: Output) -> None:
     """Create a private key and print a CSR for an admin to sign.
 
     Run this command on your own machine. The key is saved next to the kfctl.json that `kfctl operator accept` will
@@ -70,7 +70,6 @@ def request(context: click.Context, dry_run: bool, output: Output) -> None:
     from kfctl.actions import operators
     from kfctl.output.formatting import print_result
 
-    config = config_of(context)
     csr, key = operators.request(config, dry_run=dry_run), str(operators.key_file(config))
     if dry_run:
         print_result(output, f"would create {key}", "dry-run", keyFile=key, csr="")
@@ -84,8 +83,8 @@ def request(context: click.Context, dry_run: bool, output: Output) -> None:
 @click.option("--csr", type=_FILE, required=True, help="File with the output of `kfctl operator request`.")
 @mutating()
 @output_option
-@click.pass_context
-def create(context: click.Context, name: str, role: str, csr: Path, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def create(config: Path, name: str, role: str, csr: Path, dry_run: bool, output: Output) -> None:
     """Create an operator and print the certificate as JSON.
 
     Send the output, which is not secret, to the new operator, who passes it to `kfctl operator accept`.
@@ -99,7 +98,7 @@ def create(context: click.Context, name: str, role: str, csr: Path, dry_run: boo
     from kfctl.api.client import call
     from kfctl.output.formatting import echo_json, print_result
 
-    grant = call(config_of(context), lambda client: operators.create(client, name, role, csr, dry_run=dry_run))
+    grant = call(config, lambda client: operators.create(client, name, role, csr, dry_run=dry_run))
     if dry_run:
         print_result(output, f"would create {name} with the role {role}", "dry-run", operator=name)
     else:
@@ -110,8 +109,8 @@ def create(context: click.Context, name: str, role: str, csr: Path, dry_run: boo
 @click.argument("file", type=_FILE)
 @mutating()
 @output_option
-@click.pass_context
-def accept(context: click.Context, file: Path, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def accept(config: Path, file: Path, dry_run: bool, output: Output) -> None:
     """Write kfctl.json from the certificate that an admin issued.
 
     FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`.
@@ -124,7 +123,6 @@ def accept(context: click.Context, file: Path, dry_run: bool, output: Output) ->
     from kfctl.actions import operators
     from kfctl.output.formatting import print_result
 
-    config = config_of(context)
     name = operators.accept(config, file, dry_run=dry_run)
     text = f"{'would write' if dry_run else 'wrote'} {config} for {name}"
     print_result(output, text, "dry-run" if dry_run else "accepted", operator=name)
@@ -136,8 +134,8 @@ def accept(context: click.Context, file: Path, dry_run: bool, output: Output) ->
 @_force_option
 @mutating()
 @output_option
-@click.pass_context
-def set_role(context: click.Context, name: str, role: str, force: bool, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def set_role(config: Path, name: str, role: str, force: bool, dry_run: bool, output: Output) -> None:
     """Change the role of an operator.
 
     ROLE is viewer, operator or admin. The change takes effect immediately. Lowering a role deletes the join tokens that
@@ -151,7 +149,7 @@ def set_role(context: click.Context, name: str, role: str, force: bool, dry_run:
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    tokens = call(config_of(context), lambda client: client.set_operator_role(name, role, force, dry_run))
+    tokens = call(config, lambda client: client.set_operator_role(name, role, force, dry_run))
     text = f"{'would give' if dry_run else 'gave'} {name} the role {role}{_deleted(tokens, dry_run)}"
     print_result(output, text, "dry-run" if dry_run else "changed", operator=name, role=role, deletedTokens=tokens)
 
@@ -161,8 +159,8 @@ def set_role(context: click.Context, name: str, role: str, force: bool, dry_run:
 @_force_option
 @mutating(yes=SKIP_PROMPT)
 @output_option
-@click.pass_context
-def revoke(context: click.Context, name: str, force: bool, yes: bool, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def revoke(config: Path, name: str, force: bool, yes: bool, dry_run: bool, output: Output) -> None:
     """Revoke the client certificates and join tokens of an operator.
 
     Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
@@ -178,7 +176,7 @@ def revoke(context: click.Context, name: str, force: bool, yes: bool, dry_run: b
 
     if not dry_run and not yes:
         confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
-    response = call(config_of(context), lambda client: client.revoke_operator(name, force, dry_run))
+    response = call(config, lambda client: client.revoke_operator(name, force, dry_run))
     if created := ", ".join(response.created_operators):
         click.echo(f"warning: the operators that {name} created keep their access: {created}", err=True)
     tokens = [*response.deleted_tokens]

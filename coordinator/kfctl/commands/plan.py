@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, config_of, output_option
+from kfctl.cli.options import Output, output_option
 from kfctl.cli.source_options import Sources, source_options
 
 MAX_UNKNOWN = 20
@@ -48,11 +48,11 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
     if file is not None:
         from kfctl.actions.apply import show
 
-        if show(config_of(context), file, sources, output):
+        if show(context.obj, file, sources, output):
             context.exit(CHANGES)
         return
     overview = call(
-        config_of(context),
+        context.obj,
         lambda client: client.overview(HostQuery(states=tuple(each for each in STATES if each != "Ready"))),
     )
     changes: dict[str, list[str]] = {}

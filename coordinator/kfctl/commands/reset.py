@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import click
 
-from kfctl.cli.options import SKIP_PROMPT, Output, confirm, mutating, output_option, run, timeout_option
+from kfctl.cli.options import (
+    SKIP_PROMPT,
+    Output,
+    confirm,
+    operation_options,
+    run,
+)
 
 
 @click.command()
-@timeout_option("20m")
-@mutating(yes=SKIP_PROMPT)
-@output_option
+@operation_options("20m", yes=SKIP_PROMPT)
 def command(yes: bool, timeout: float, dry_run: bool, output: Output) -> None:
     """Clean up this host without contacting its cluster.
 

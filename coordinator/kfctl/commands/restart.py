@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -10,12 +11,9 @@ from kubefort.model.rollout_defaults import REBOOT_TIMEOUT_S
 from kfctl.cli.options import (
     SKIP_PROMPT,
     Output,
-    config_of,
     confirm,
-    mutating,
-    output_option,
+    operation_options,
     run,
-    timeout_option,
 )
 from kfctl.cli.rollout_options import drain_options, duration_option, rollout_options
 
@@ -33,12 +31,10 @@ if TYPE_CHECKING:
     help="Restart only on this host. Can be repeated. Defaults to all hosts that run the component.",
 )
 @rollout_options
-@timeout_option("30m")
-@mutating()
-@output_option
-@click.pass_context
+@operation_options("30m")
+@click.pass_obj
 def command(
-    context: click.Context,
+    config: Path,
     component: str,
     hosts: tuple[str, ...],
     rollout: RolloutOptions,
@@ -71,7 +67,7 @@ def command(
     from kfctl.actions.operation import perform
 
     arguments = rollout.applied_to(RestartArguments(component, hosts=hosts))
-    run(perform(config_of(context), "restart", arguments, timeout, dry_run, output))
+    run(perform(config, "restart", arguments, timeout, dry_run, output))
 
 
 @click.command()
@@ -86,12 +82,10 @@ def command(
 )
 @rollout_options
 @drain_options
-@timeout_option("12h")
-@mutating(yes=SKIP_PROMPT)
-@output_option
-@click.pass_context
+@operation_options("12h", yes=SKIP_PROMPT)
+@click.pass_obj
 def reboot(
-    context: click.Context,
+    config: Path,
     hosts: tuple[str, ...],
     all_hosts: bool,
     if_required: bool,
@@ -131,4 +125,4 @@ def reboot(
     arguments = rollout.applied_to(
         RebootArguments(all_hosts, if_required, update, timeout_s=reboot_timeout, drain=drain, hosts=hosts)
     )
-    run(perform(config_of(context), arguments, timeout, dry_run, output, None if yes else confirm))
+    run(perform(config, arguments, timeout, dry_run, output, None if yes else confirm))

@@ -6,7 +6,14 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Names, Output, config_of, ignore_option, mutating, output_option, timeout_option
+from kfctl.cli.options import (
+    Names,
+    Output,
+    ignore_option,
+    mutating,
+    output_option,
+    timeout_option,
+)
 from kfctl.cli.source_options import Sources, source_options
 
 
@@ -83,9 +90,9 @@ from kfctl.cli.source_options import Sources, source_options
     dry_run="Print what was found, the next step and what it would lose, without changing anything.",
 )
 @output_option
-@click.pass_context
+@click.pass_obj
 def command(
-    context: click.Context,
+    config: Path,
     source: str,
     lost: tuple[tuple[str, ...], ...],
     snapshot: str,
@@ -152,7 +159,7 @@ def command(
     if sync and (snapshot or from_host):
         raise click.UsageError("--sync cannot be used with --snapshot or --from-host")
     options = RestoreOptions(
-        operator_config=config_of(context),
+        operator_config=config,
         source=source if not source or source.startswith("s3://") else str(Path(source).resolve()),
         bundles=tuple(directory.absolute() for directory in bundle),
         identity=identity,

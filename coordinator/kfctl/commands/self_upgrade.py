@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 from kubefort.model.rollout_defaults import SELF_UPGRADE_ROLLBACK_S
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, operation_options, run
 from kfctl.cli.rollout_options import duration_option, rollout_options
 
 if TYPE_CHECKING:
@@ -40,12 +40,10 @@ if TYPE_CHECKING:
     "How long a host has to report healthy before it rolls back, from 10s to 15m.",
 )
 @rollout_options
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
+@operation_options("4h")
+@click.pass_obj
 def command(
-    context: click.Context,
+    config: Path,
     version: str,
     directories: tuple[Path, ...],
     hosts: tuple[str, ...],
@@ -75,8 +73,6 @@ def command(
     from kfctl.actions.operation import perform
     from kfctl.api.client import connect
     from kfctl.local import staging
-
-    config = config_of(context)
 
     async def upgrade() -> None:
         async with connect(config) as client, contextlib.AsyncExitStack() as stack:

@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import DURATION, SKIP_PROMPT, Output, config_of, confirm, mutating, output_option, run
+from kfctl.cli.options import (
+    DURATION,
+    SKIP_PROMPT,
+    Output,
+    confirm,
+    mutating,
+    output_option,
+    run,
+)
 
 
 @click.command()
@@ -17,8 +27,8 @@ from kfctl.cli.options import DURATION, SKIP_PROMPT, Output, config_of, confirm,
 )
 @mutating(yes=SKIP_PROMPT)
 @output_option
-@click.pass_context
-def command(context: click.Context, deadline: float, yes: bool, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def command(config: Path, deadline: float, yes: bool, dry_run: bool, output: Output) -> None:
     """Stop the whole cluster and power off every host.
 
     The command saves an etcd snapshot, stops the applications with their grace periods, stops the control plane, and
@@ -42,8 +52,8 @@ def command(context: click.Context, deadline: float, yes: bool, dry_run: bool, o
 
     countdown(deadline, deadline)
     if dry_run:
-        run(shutdown.preview(config_of(context), deadline, output))
+        run(shutdown.preview(config, deadline, output))
         return
     if not yes:
         confirm("Stop all applications and power off every host of the cluster? This cannot be cancelled.")
-    run(shutdown.shut_down(config_of(context), deadline, output))
+    run(shutdown.shut_down(config, deadline, output))

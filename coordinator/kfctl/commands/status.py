@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
-from kfctl.cli.options import Output, config_of, output_option, run
+from kfctl.cli.options import Output, output_option, run
 
 
 @click.command()
@@ -45,7 +45,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
 
     query = query_of(**selectors, limit=limit or None)
     try:
-        overview = call(config_of(context), lambda client: client.checked_overview(query))
+        overview = call(context.obj, lambda client: client.checked_overview(query))
     except KubefortError as error:
         if missing := "; ".join(each.message for each in local_missing_data()):
             raise Unavailable(f"{error.message}; on this host, {missing}", "run `kfctl doctor`") from error

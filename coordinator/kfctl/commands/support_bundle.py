@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import DURATION, Output, config_of, output_option, run
+from kfctl.cli.options import DURATION, Output, output_option, run
 
 
 @click.command()
@@ -41,9 +41,9 @@ from kfctl.cli.options import DURATION, Output, config_of, output_option, run
     help="Name of the archive. The default is kubefort-support-TIME.tar.gz.",
 )
 @output_option
-@click.pass_context
+@click.pass_obj
 def command(
-    context: click.Context,
+    config: Path,
     hosts: tuple[str, ...],
     selector: str,
     local: bool,
@@ -85,7 +85,7 @@ def command(
         click.echo(printable(text), err=True)
 
     request = support_bundle.Request(hosts, selector, local, max_hosts, since, tail, timeout)
-    bundle = run(support_bundle.collect(config_of(context), request, note))
+    bundle = run(support_bundle.collect(config, request, note))
     note("removing secrets and writing the archive")
     problems = support_archive.write(bundle, path)
     for problem in problems:

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 from kubefort.model.access import TOKEN_LIFETIME_S
 
-from kfctl.cli.options import Output, config_of, ignore_option, mutating, output_option, run
+from kfctl.cli.options import Output, ignore_option, mutating, output_option, run
 from kfctl.cli.rollout_options import duration_option
 
 ROLES = ["control-plane", "worker"]
@@ -74,9 +74,9 @@ def command() -> None:
     show_default=True,
     help="Output format.",
 )
-@click.pass_context
+@click.pass_obj
 def create(
-    context: click.Context,
+    config: Path,
     role: str,
     ttl: float,
     uses: int,
@@ -113,13 +113,13 @@ def create(
 
     token = tokens.TokenOptions(role, ttl, uses, host, labels, taints)
     data = tokens.UserDataOptions(packages, package_url, preinstalled, hostname_prefix, ignored)
-    run(tokens.create(config_of(context), token, data, dry_run, output))
+    run(tokens.create(config, token, data, dry_run, output))
 
 
 @command.command("list")
 @output_option
-@click.pass_context
-def list_tokens(context: click.Context, output: Output) -> None:
+@click.pass_obj
+def list_tokens(config: Path, output: Output) -> None:
     """List the valid join tokens.
 
     Only token IDs are shown. The coordinator does not store the secret part of a token.
@@ -132,7 +132,7 @@ def list_tokens(context: click.Context, output: Output) -> None:
     from kfctl.api.client import call
     from kfctl.output.formatting import clock, columns, echo_json
 
-    tokens = call(config_of(context), lambda client: client.tokens())
+    tokens = call(config, lambda client: client.tokens())
     if output == "json":
         echo_json(
             [
@@ -149,8 +149,8 @@ def list_tokens(context: click.Context, output: Output) -> None:
 @click.argument("id")
 @mutating()
 @output_option
-@click.pass_context
-def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> None:
+@click.pass_obj
+def delete(config: Path, id: str, dry_run: bool, output: Output) -> None:
     """Delete a join token.
 
     ID is the six characters before the dot. You can also give the full token. Hosts that have already joined are not
@@ -166,7 +166,7 @@ def delete(context: click.Context, id: str, dry_run: bool, output: Output) -> No
     from kfctl.api.client import call
     from kfctl.output.formatting import print_result
 
-    config, token_id = config_of(context), id.split(".", 1)[0]
+    token_id = id.split(".", 1)[0]
     if not dry_run:
         call(config, lambda client: client.delete_token(token_id))
         print_result(output, f"deleted token {token_id}", "deleted", token=token_id)

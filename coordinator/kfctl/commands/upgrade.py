@@ -11,10 +11,9 @@ import click
 
 from kfctl.cli.options import (
     Output,
-    config_of,
     confirm,
     ignore_option,
-    mutating,
+    operation_options,
     output_option,
     run,
     timeout_option,
@@ -117,7 +116,7 @@ def plan(
     from kfctl.actions.upgrade import show_choices, show_plan
     from kfctl.cli.exit_codes import CHANGES
 
-    config = config_of(context)
+    config = context.obj
     if run(
         show_plan(config, version, options, sources, output, multi_minor=multi_minor)
         if version
@@ -138,12 +137,10 @@ def plan(
 @upgrade_options
 @bundle_option
 @source_options
-@timeout_option("4h")
-@mutating(yes="Do not ask before the steps of etcd.")
-@output_option
-@click.pass_context
+@operation_options("4h", yes="Do not ask before the steps of etcd.")
+@click.pass_obj
 def apply(
-    context: click.Context,
+    config: Path,
     version: str,
     component: UpgradableComponent | None,
     multi_minor: bool,
@@ -199,7 +196,6 @@ def apply(
     from kfctl.api.client import call
     from kfctl.output.progress import reporter
 
-    config = config_of(context)
     if component and multi_minor:
         raise click.UsageError("--component cannot be used with --multi-minor")
     if component:
@@ -220,11 +216,9 @@ def apply(
 
 @command.command()
 @upgrade_options
-@timeout_option("4h")
-@mutating()
-@output_option
-@click.pass_context
-def rollback(context: click.Context, options: UpgradeArguments, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("4h")
+@click.pass_obj
+def rollback(config: Path, options: UpgradeArguments, timeout: float, dry_run: bool, output: Output) -> None:
     """Roll back the most recent Kubernetes upgrade.
 
     You can roll back an upgrade that is running, has stopped or has finished. A running upgrade is aborted first. Hosts
@@ -242,7 +236,7 @@ def rollback(context: click.Context, options: UpgradeArguments, timeout: float, 
     """
     from kfctl.actions.upgrade import rollback
 
-    run(rollback(config_of(context), options, timeout, dry_run, output))
+    run(rollback(config, options, timeout, dry_run, output))
 
 
 @command.command()
@@ -251,8 +245,8 @@ def rollback(context: click.Context, options: UpgradeArguments, timeout: float, 
 )
 @timeout_option("4h")
 @output_option
-@click.pass_context
-def status(context: click.Context, watch: bool, timeout: float, output: Output) -> None:
+@click.pass_obj
+def status(config: Path, watch: bool, timeout: float, output: Output) -> None:
     """Show the progress of the most recent upgrade.
 
     The output shows the completed phases, what the upgrade is waiting for, the next phases, and the version of each
@@ -269,7 +263,6 @@ def status(context: click.Context, watch: bool, timeout: float, output: Output) 
     from kfctl.actions.upgrade import newest, show_status
     from kfctl.api.client import call
 
-    config = config_of(context)
     if watch:
         run(watch_operation(config, newest(call(config, lambda client: client.overview(NO_HOSTS))).id, timeout, output))
     else:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import Output, config_of, output_option
+from kfctl.cli.options import Output, output_option
 
 
 @click.command()
@@ -12,8 +14,8 @@ from kfctl.cli.options import Output, config_of, output_option
     "--client", "only_client", is_flag=True, help="Print only the kfctl version, without contacting the coordinator."
 )
 @output_option
-@click.pass_context
-def command(context: click.Context, only_client: bool, output: Output) -> None:
+@click.pass_obj
+def command(config: Path, only_client: bool, output: Output) -> None:
     """Print the kfctl, coordinator and Kubernetes versions.
 
     If the coordinator is unreachable, the command prints a warning and only the kfctl version.
@@ -35,7 +37,7 @@ def command(context: click.Context, only_client: bool, output: Output) -> None:
         from kfctl.api.client import call
 
         try:
-            overview = call(config_of(context), lambda client: client.overview(NO_HOSTS))
+            overview = call(config, lambda client: client.overview(NO_HOSTS))
         except KubefortError as error:
             click.echo(f"warning: cannot get the coordinator version: {error.message}", err=True)
         else:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
-from kfctl.cli.options import Output, config_of, mutating, output_option, run, timeout_option
+from kfctl.cli.options import Output, operation_options, output_option, run
 
 MAX_HOSTS = 20
 
@@ -45,13 +47,13 @@ def status(context: click.Context, output: Output) -> None:
     from kfctl.output.formatting import echo_json
     from kfctl.output.vip import document, page
 
-    overview = call(config_of(context), lambda client: client.overview(CONTROL_PLANES))
+    overview = call(context.obj, lambda client: client.overview(CONTROL_PLANES))
     names = {name for each in overview.service_addresses for name in (*each.candidates, *each.draining)}
     uses_bgp = bool(overview.cluster and overview.cluster.bgp) or any(each.bgp for each in members(overview))
     if names or uses_bgp:
         by_name = names and not (uses_bgp and overview.summary.hosts <= MAX_HOSTS)
         query = HostQuery(names=tuple(names)) if by_name else HostQuery(limit=MAX_HOSTS)
-        overview = call(config_of(context), lambda client: client.overview(query))
+        overview = call(context.obj, lambda client: client.overview(query))
     if output == "json":
         echo_json(document(overview))
     else:
@@ -65,11 +67,9 @@ def status(context: click.Context, output: Output) -> None:
 
 @command.command()
 @click.argument("host", required=False, default="")
-@timeout_option("3m")
-@mutating()
-@output_option
-@click.pass_context
-def move(context: click.Context, host: str, timeout: float, dry_run: bool, output: Output) -> None:
+@operation_options("3m")
+@click.pass_obj
+def move(config: Path, host: str, timeout: float, dry_run: bool, output: Output) -> None:
     """Move the virtual IP to another host.
 
     Without HOST, the virtual IP moves to the next healthy control-plane host. The previous holder keeps serving open
@@ -84,4 +84,4 @@ def move(context: click.Context, host: str, timeout: float, dry_run: bool, outpu
 
     from kfctl.actions.operation import perform
 
-    run(perform(config_of(context), "vip-move", VipMoveArguments(host), timeout, dry_run, output))
+    run(perform(config, "vip-move", VipMoveArguments(host), timeout, dry_run, output))
