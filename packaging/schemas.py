@@ -43,8 +43,7 @@ from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.core.operations.registry import operation_types, planners
-from kubefort_coordinator.core.state import records
-from kubefort_coordinator.core.state.records.documents import RoutesRecord
+from kubefort_coordinator.core.state.records import documents
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.addons.records import AddonRecord
 from kubefort_coordinator.features.backups.backup_coverage import Receipt
@@ -86,18 +85,18 @@ DOCUMENTS: dict[str, Any] = {
     "files/operator-grant": Grant,
     **{f"plans/{name}": planner.arguments for name, planner in planners(FEATURES).items()},
     **{f"operations/{name}": kind.arguments for name, kind in operation_types(FEATURES).items()},
-    "store/settings": records.Settings,
-    "store/cluster": records.ClusterRecord,
-    "store/fleet-ca": records.FleetCARecord,
-    "store/services": records.ServicesRecord,
-    "store/routes": RoutesRecord,
+    "store/settings": documents.Settings,
+    "store/cluster": documents.ClusterRecord,
+    "store/fleet-ca": documents.FleetCARecord,
+    "store/services": documents.ServicesRecord,
+    "store/routes": documents.RoutesRecord,
     "store/spec": StoredSpec,
     "store/shared-spec": SharedSpec,
-    "store/host": records.HostRecord,
-    "store/operator": records.OperatorRecord,
-    "store/token": records.TokenRecord,
-    "store/request": records.CSRRecord,
-    "store/operation": records.OperationRecord,
+    "store/host": documents.HostRecord,
+    "store/operator": documents.OperatorRecord,
+    "store/token": documents.TokenRecord,
+    "store/request": documents.CSRRecord,
+    "store/operation": documents.OperationRecord,
     "store/phase": PhaseState,
     "store/addon": AddonRecord,
     "store/snapshot": SnapshotRecord,

@@ -20,8 +20,9 @@ from kubefort.model.spec import NodeSpec, Stage, minor_of
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.core.components import Context, component, disks, host_files
+from kubefort_agent.core.components import component, disks, host_files
 from kubefort_agent.core.components.bundled_runtime import planned_facts, with_bundled_runtime
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.coordinator import coordinator
 from kubefort_agent.core.components.etcd import founding, peer_url
 from kubefort_agent.core.components.hardening import still_used
@@ -36,31 +37,29 @@ from kubefort_agent.core.components.selinux import labelled
 from kubefort_agent.core.components.smoke_tests import smoke_tests
 from kubefort_agent.core.components.stagger import stagger
 from kubefort_agent.core.reconcile.reconciler import Desired
-from kubefort_agent.core.resources import (
-    Binary,
-    CertificateFiles,
-    Directory,
-    DockerImage,
-    EtcdData,
-    EtcdOrigin,
-    Firewall,
-    Image,
-    Kubeconfig,
-    KubectlConfig,
-    Masquerade,
-    Module,
-    NoSwap,
-    PackageVersion,
-    Resource,
-    Secret,
-    Snapshot,
-    StopBarrier,
-)
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import TOOLS as COMMAND_LINE_TOOLS
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.docker_image import DockerImage
+from kubefort_agent.core.resources.etcd_data import EtcdData
+from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
+from kubefort_agent.core.resources.firewall import Firewall
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.kubectl import KubectlConfig
 from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
+from kubefort_agent.core.resources.masquerade import Masquerade
+from kubefort_agent.core.resources.module import Module
+from kubefort_agent.core.resources.package_version import PackageVersion
 from kubefort_agent.core.resources.peer_redirect import PeerRedirect
 from kubefort_agent.core.resources.proxy_mode import ProxyMode
 from kubefort_agent.core.resources.restore_check import RestoreCheck
+from kubefort_agent.core.resources.secret import Secret
+from kubefort_agent.core.resources.snapshot import Snapshot
+from kubefort_agent.core.resources.stop_barrier import StopBarrier
+from kubefort_agent.core.resources.swap import NoSwap
 from kubefort_agent.core.runmodes import run
 from kubefort_agent.features.bgp import bird
 from kubefort_agent.features.healing.runtime_state import with_runtime_state

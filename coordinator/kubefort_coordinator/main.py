@@ -29,7 +29,8 @@ from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records import Records, Settings
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.backups import backup, backup_file, snapshots
 from kubefort_coordinator.features.etcd_repair import etcd_status

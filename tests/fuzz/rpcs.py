@@ -33,7 +33,7 @@ from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.transport.limits import Limits
-from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.state.records.documents import OperatorRecord
 from kubefort_coordinator.core.util.budget import Budget
 
 from tests.fuzz import messages

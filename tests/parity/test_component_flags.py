@@ -10,7 +10,8 @@ import pytest
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.removed_flags import REMOVED_FLAGS
 from kubefort.model.spec import NodeSpec
-from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import flags
 from kubefort_agent.system.facts import HostFacts
 

@@ -17,7 +17,9 @@ from kubefort.model.spec import NodeSpec
 from kubefort.pki.ca import CA_LIFETIME, CERTIFICATE_LIFETIME
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 from kubefort_agent import desired
-from kubefort_agent.core.resources import File, Kubeconfig, StaticPod
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system.facts import HostFacts
 
 from tests.support.parity.compare import differences, pod, pruned

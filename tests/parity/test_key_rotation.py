@@ -22,14 +22,18 @@ from kubefort.model.operation import RotateArguments
 from kubefort.model.spec import EtcdMembership, NodeSpec
 from kubefort.model.status import Facts
 from kubefort_agent import desired
-from kubefort_agent.core.components import Context, component
-from kubefort_agent.core.resources import CertificateFiles, Kubeconfig, Resource, Secret
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.secret import Secret
 from kubefort_agent.system import CoordinatorSource, Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Phase
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.certificates import old_keys, rotate
 from kubefort_coordinator.features.certificates import rotate_workloads as readers
 from kubefort_coordinator.features.certificates.rotate import CompleteRotation, RecordKeyStep

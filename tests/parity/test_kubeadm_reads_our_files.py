@@ -10,7 +10,9 @@ import pytest
 from kubefort.kubeadm.certificates import certificate, certificates
 from kubefort.model.spec import NodeSpec
 from kubefort_agent import desired
-from kubefort_agent.core.resources import CertificateFiles, Kubeconfig, Secret
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.secret import Secret
 from kubefort_agent.system import CoordinatorSource, Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.pki.keystore import Pki

@@ -19,7 +19,8 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort.system.paths import MANIFESTS
-from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.resources.kubeadm_pod import essence
 from kubefort_agent.core.runmodes.static_pod import manifest
 from kubefort_agent.system.facts import HostFacts

@@ -16,7 +16,9 @@ from kubefort.model.spec import NodeSpec
 from kubefort.system import files
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.reconcile import reconciler
-from kubefort_agent.core.resources import CertificateFiles, Kubeconfig, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 
 from tests.lab import debian
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, KUBELET

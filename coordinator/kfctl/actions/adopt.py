@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import msgspec
 import yaml
-from kubefort.config import kubectl_yaml, loader, power
+from kubefort.config import kubectl_yaml, loader, power, validation
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, SERVED_AT
@@ -93,7 +93,7 @@ async def adopt(options: AdoptOptions, timeout: float, dry_run: bool, output: Ou
         print_result(output, text, "dry-run", clusterFile=text)
         return
     file = _settings(text, options.cluster_file)
-    for problem in loader.validate(file.cluster(), file.hosts):
+    for problem in validation.validate(file.cluster(), file.hosts):
         click.echo(f"warning: {problem}", err=True)
     bundles.require_signed(options.bundles, file.trusted_keys)
     left = left_to_owner(file.dns, file.kube_proxy)
@@ -179,7 +179,7 @@ def _settings(text: str, own: Path | None) -> ClusterFile:
 def _fixed_errors(found: ClusterFile) -> list[str]:
     """Return the errors that editing cluster.yaml cannot fix, because the file must match the cluster."""
     free = tuple(each.encode_name for each in msgspec.structs.fields(found) if each.name in MAY_DIFFER)
-    errors = (each for each in loader.validate(found.cluster(), found.hosts) if each.severity == "error")
+    errors = (each for each in validation.validate(found.cluster(), found.hosts) if each.severity == "error")
     return [str(each) for each in errors if not each.path.startswith(free)]
 
 

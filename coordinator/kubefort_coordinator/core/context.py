@@ -36,7 +36,8 @@ from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.pki.tokens import Tokens
 from kubefort_coordinator.core.state.audit import AuditLog
 from kubefort_coordinator.core.state.events import EventRecorder
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.migrations import is_outdated, migrate
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.hooks import Drain, Event, Point, Request, Step
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Due = Callable[[Coordinator], Awaitable[Document | None]]
 """Returns the arguments of an operation if it is due, and otherwise None."""

@@ -20,21 +20,6 @@ from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostEnt
 from kubefort.model.host_files import is_stored
 from kubefort.model.versions import minor_only, pinned
 
-__all__ = [
-    "ClusterFile",
-    "Named",
-    "Problem",
-    "explicit_settings",
-    "load",
-    "overlay",
-    "parse",
-    "problems",
-    "read",
-    "schema",
-    "validate",
-    "with_kept",
-]
-
 Named = Mapping[str, Any]
 
 HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"

@@ -25,7 +25,7 @@ from kubefort.model.status import NodeStatus
 from kubefort.system import files, paths
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.backups.backup import take_over
 from kubefort_coordinator.features.backups.records import require_snapshot
 from kubefort_coordinator.features.restore import etcd as etcd_restore

@@ -24,7 +24,7 @@ from kubefort_agent.features.virtual_ip.vip_status import VipWatcher
 from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.kinds import OPERATION_TYPES

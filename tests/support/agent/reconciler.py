@@ -16,7 +16,8 @@ from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Desired, Reconciler
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.resources import File, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
 from kubefort_agent.desired import DESIRED
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts

@@ -8,7 +8,7 @@ import msgspec
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.spec import Artifact, EtcdMembership, Node, NodeSpec, VipKey
-from kubefort_agent.core.components import Context
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.system.facts import HostFacts
 
 IMAGES = (*CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause")

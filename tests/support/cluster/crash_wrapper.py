@@ -51,7 +51,8 @@ class SuspendPoints(CrashPoints):
 
 def around_journal_entries(crashes: CrashPoints) -> None:
     """Crash before a journal entry is written and after it is committed, which can be later than the write."""
-    from kubefort_coordinator.core.state.records import OperationRecord, Records
+    from kubefort_coordinator.core.state.records.access import Records
+    from kubefort_coordinator.core.state.records.documents import OperationRecord
     from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
     write, begin = Records.put_operation, SqliteStore.transaction

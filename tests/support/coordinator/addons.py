@@ -21,7 +21,7 @@ from kubefort.system import files, process
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.addons import drift
 from kubefort_coordinator.features.registry import FEATURES
 

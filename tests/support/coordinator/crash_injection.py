@@ -8,7 +8,7 @@ from typing import Any
 
 from kubefort.model.operation import OperationState
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 from tests.support.coordinator.fakes import Fakes
 from tests.support.coordinator.world import World

@@ -17,7 +17,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus, NotInSync
 from kubefort_coordinator.core.clients.kubernetes.client import Refusal
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 ARTIFACTS = {
     "binary": ("kubelet", "kubectl", "kubeadm", "crictl", "etcd", "etcdutl", "kube-apiserver", "kube-scheduler"),

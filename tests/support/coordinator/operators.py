@@ -10,7 +10,7 @@ from kubefort.model.access import AuditEntry, OperatorRole
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.state.records.documents import OperatorRecord
 
 from tests.support.coordinator.world import LONG, World
 

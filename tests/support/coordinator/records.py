@@ -6,7 +6,7 @@ from kubefort.model import document
 from kubefort.model.cluster import Cluster
 from kubefort.model.overview import Overview
 from kubefort.v1 import control_pb2
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 
 from tests.support.coordinator.world import Host, World
 

@@ -10,7 +10,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.status import Facts, NodeStatus, ServiceAddressStatus
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.registry import FEATURES
 from msgspec.structs import replace
 

@@ -16,7 +16,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.clients.etcd.client import Member, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.kinds import OPERATION_TYPES

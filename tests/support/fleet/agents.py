@@ -37,7 +37,7 @@ from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.reconciler import Reconciler
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.desired import DESIRED
 from kubefort_agent.features.logs import streaming
 from kubefort_agent.system import Host

@@ -12,7 +12,7 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle, workload
 

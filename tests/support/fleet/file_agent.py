@@ -16,7 +16,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import files, log, paths
 from kubefort_agent import desired
 from kubefort_agent.agent import Agent
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.host_files import OperatorFile
 from kubefort_agent.features.preflight.registry import preflight
 from kubefort_agent.system import Host

@@ -17,7 +17,7 @@ from kubefort.model.routes import RouteTable, digest_of
 from kubefort.model.spec import Node, NodeSpec
 from kubefort.model.tunnel import DEVICE, TunnelUse
 from kubefort_agent.core.components.network import pod_routes
-from kubefort_agent.core.resources import PodRoutes
+from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import firewall
 

@@ -21,17 +21,15 @@ from kubefort.model.cluster import Cluster, ComponentSettings
 from kubefort.model.spec import Artifact
 from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, parse, rules
 from kubefort_agent.core.components.kubelet import FLAGS_FILE, KUBELET_CONFIG
-from kubefort_agent.core.resources import (
-    CertificateFiles,
-    Container,
-    Directory,
-    File,
-    Kubeconfig,
-    Resource,
-    Secret,
-    StaticPod,
-    Unit,
-)
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.secret import Secret
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.desired import resources
 from kubefort_agent.system import Host

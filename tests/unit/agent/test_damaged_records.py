@@ -13,7 +13,7 @@ from kubefort.system import files, paths
 from kubefort_agent.core.link import coordinator_address
 from kubefort_agent.core.reconcile.ledger import Entry, Ledger
 from kubefort_agent.core.reconcile.spec_file import SpecFile, repair_records
-from kubefort_agent.core.resources import Secret
+from kubefort_agent.core.resources.secret import Secret
 from kubefort_agent.system import Host
 from kubefort_agent.system.host import CoordinatorSource
 

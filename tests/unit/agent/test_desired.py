@@ -7,16 +7,14 @@ import pytest
 from kubefort.model.spec import Node, NodeSpec, Stage
 from kubefort_agent.core.components.kubelet import flags
 from kubefort_agent.core.components.probes import probes
-from kubefort_agent.core.resources import (
-    CertificateFiles,
-    Kubeconfig,
-    Masquerade,
-    PodRoutes,
-    Resource,
-    Secret,
-    StaticPod,
-    Unit,
-)
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.masquerade import Masquerade
+from kubefort_agent.core.resources.route import PodRoutes
+from kubefort_agent.core.resources.secret import Secret
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.desired import resources
 from kubefort_agent.system.facts import HostFacts
 

@@ -10,7 +10,15 @@ import yaml
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import ComponentSettings, RunMode
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade, UpgradeStep
-from kubefort_agent.core.resources import Binary, DockerImage, File, Image, Link, Resource, StaticPod, StopBarrier, Unit
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.docker_image import DockerImage
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.stop_barrier import StopBarrier
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.desired import resources
 from kubefort_agent.system.facts import HostFacts

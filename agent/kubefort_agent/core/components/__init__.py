@@ -7,15 +7,7 @@ from importlib import import_module
 
 from kubefort.kubeadm.flags import on_host
 
-from kubefort_agent.core.components.component import (
-    SCORE,
-    UNPRIVILEGED_ID,
-    Component,
-    Context,
-    HttpCheck,
-    Mount,
-    customise,
-)
+from kubefort_agent.core.components.component import Component, Context, customise
 from kubefort_agent.core.components.hardening import hardened
 from kubefort_agent.core.components.host_files import with_files
 
@@ -27,15 +19,3 @@ def component(name: str, context: Context) -> Component:
     settings = on_host(cluster.component(name), context.spec.node.address)
     custom = with_files(customise(hardened(base, cluster), settings), cluster)
     return replace(custom, restarted=context.spec.restarts.get(name, ""))
-
-
-__all__ = [
-    "SCORE",
-    "UNPRIVILEGED_ID",
-    "Component",
-    "Context",
-    "HttpCheck",
-    "Mount",
-    "component",
-    "customise",
-]

@@ -10,7 +10,7 @@ from kubefort.model.spec import Balancer, BalancerKind
 from kubefort.system.paths import PKI
 
 from kubefort_agent.core.components.component import Component, Context, HttpCheck, Mount
-from kubefort_agent.core.resources import LiveFile
+from kubefort_agent.core.resources.live_file import LiveFile
 
 STATUS_PORT = BALANCER_STATUS_PORT
 """Loopback port for health checks and statistics."""

@@ -10,8 +10,11 @@ from kubefort.model.runtimes import BINARIES, PARTS, TITLES, Part, artifacts_of,
 from kubefort.model.spec import NodeSpec
 
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources import Binary, ContainerdConfig, Resource, Unit
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.bundled_runtime import CniPlugin, ContainerdData, ContainerdUnit, Download
+from kubefort_agent.core.resources.containerd_config import ContainerdConfig
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.runtimes.containerd_config import BUNDLED_UNIT, UNIT
 from kubefort_agent.system.runtimes.installations import CNI_DIRECTORY, Installed

@@ -13,7 +13,7 @@ from kubefort.model.cluster import ComponentSettings, PathType, arguments
 from kubefort.model.spec import Artifact, NodeSpec
 from kubefort.model.versions import Rules, parse, rules
 
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.system.facts import HostFacts
 
 UNPRIVILEGED_ID = 65534

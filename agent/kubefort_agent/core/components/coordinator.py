@@ -9,8 +9,10 @@ from kubefort.model.document import encode
 from kubefort.model.spec import NodeSpec
 from kubefort.system.paths import COORDINATORS, PKI
 
-from kubefort_agent.core.resources import BundleCopy, CoordinatorUnit, File, Resource, Secret
-from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.coordinator import BundleCopy, CoordinatorUnit
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 
 
 def coordinator(spec: NodeSpec) -> tuple[Resource, ...]:

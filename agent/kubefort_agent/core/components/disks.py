@@ -10,7 +10,7 @@ from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.spec import NodeSpec
 from kubefort.system import paths
 
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import DIRECTORY as BINARIES
 from kubefort_agent.core.resources.unit import DropIn
 from kubefort_agent.system.systemd import UNITS

@@ -12,7 +12,7 @@ from kubefort.system.paths import KUBERNETES, PKI
 
 from kubefort_agent.core.components.balancer import STATUS_PORT, address, balancer, balancer_spec, servers
 from kubefort_agent.core.components.component import Component, Context
-from kubefort_agent.core.resources import LiveFile
+from kubefort_agent.core.resources.live_file import LiveFile
 
 CONFIG: Path = KUBERNETES / "haproxy/haproxy.cfg"
 _DEFAULTS = Failover()

@@ -11,8 +11,11 @@ from kubefort.kubeadm import hardening
 from kubefort.model.cluster import Cluster, arguments
 
 from kubefort_agent.core.components.component import Component, Mount
-from kubefort_agent.core.resources import Directory, File, Resource, Secret
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.kept import Kept
+from kubefort_agent.core.resources.secret import Secret
 
 
 def hardened(component: Component, cluster: Cluster) -> Component:

@@ -17,9 +17,10 @@ from kubefort.model.spec import NodeSpec
 from kubefort.system.paths import CONFIG, KUBELET
 
 from kubefort_agent.core.components.component import Component, Context, Mount
-from kubefort_agent.core.resources import File, Resource, Secret
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.host_files import Insert, OperatorFile, RegistryLogin
-from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 
 LOGINS = KUBELET / "config.json"
 """kubelet passes these credentials to the runtime with each pull (kubernetes.io/docs/concepts/containers/images)."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from kubefort.model.spec import NodeSpec
 
-from kubefort_agent.core.resources import Sysctl
+from kubefort_agent.core.resources.sysctl import Sysctl
 
 MODULES = ("overlay", "br_netfilter")
 

@@ -14,7 +14,9 @@ from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.core.components.component import Component, Context, HttpCheck, Mount
 from kubefort_agent.core.components.kubelet import document
-from kubefort_agent.core.resources import File, Module, Sysctl
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.module import Module
+from kubefort_agent.core.resources.sysctl import Sysctl
 
 KUBECONFIG: Path = KUBERNETES / f"{PROXY}.conf"
 CONFIG: Path = KUBERNETES / PROXY / "config.yaml"

@@ -24,18 +24,16 @@ from kubefort.model.versions import ROLE_KEY
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources import (
-    CertificateFiles,
-    Directory,
-    File,
-    Kubeconfig,
-    KubeletFiles,
-    KubeletUnit,
-    Resource,
-    Sysctl,
-    resolv_conf,
-)
+from kubefort_agent.core.resources import resolv_conf
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.kubelet_files import KubeletFiles
 from kubefort_agent.core.resources.shutdown_delay import ShutdownDelay
+from kubefort_agent.core.resources.sysctl import Sysctl
+from kubefort_agent.core.resources.unit import KubeletUnit
 
 KUBELET_CONFIG = KUBELET / "config.yaml"
 INSTANCE_CONFIG = KUBELET / "instance-config.yaml"

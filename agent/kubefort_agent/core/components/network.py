@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from kubefort.model.spec import NodeSpec
 
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources import PodRoutes, Resource, Unit
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.route import PodRoutes
+from kubefort_agent.core.resources.unit import Unit
 
 VIP_UNIT = "kubefort-vip.service"
 

@@ -8,7 +8,8 @@ from pathlib import Path
 from kubefort.model import tunnel
 from kubefort.system.process import run
 
-from kubefort_agent.core.resources import File, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.undo import ReloadUnit, Undo
 from kubefort_agent.system import Host
 from kubefort_agent.system.systemd import RUNNING

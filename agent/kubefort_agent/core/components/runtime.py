@@ -10,9 +10,13 @@ from kubefort.kubeadm.kubelet import chosen
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.host_files import mirror_logins
 from kubefort_agent.core.components.kubelet import runtime_endpoint
-from kubefort_agent.core.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Resource, Unit
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
 from kubefort_agent.core.resources.containerd_merge import CNI_PLUGINS, Needs
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.plugin_links import PluginLinks
 from kubefort_agent.core.resources.pod_attachments import BRIDGE, NETWORK, HostPorts, PodBridge
+from kubefort_agent.core.resources.unit import Unit
 
 CNI_CONFIG = Path("/etc/cni/net.d/10-kubefort.conflist")
 

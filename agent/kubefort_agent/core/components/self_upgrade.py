@@ -9,7 +9,10 @@ from __future__ import annotations
 from kubefort.model.spec import SelfUpgradeSpec
 from kubefort.system import paths
 
-from kubefort_agent.core.resources import File, Installed, Packages, Resource, Unit
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.packages import Installed, Packages
+from kubefort_agent.core.resources.unit import Unit
 
 # A shell script, because it must work while the Python modules are half replaced. It resumes from the file `state`.
 INSTALLER = """\

@@ -7,8 +7,10 @@ from pathlib import Path
 
 from kubefort.system.paths import KUBELET, KUBERNETES
 
-from kubefort_agent.core.resources import Binary, Directory, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.bundled_runtime import CniPlugin
+from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.core.resources.label import Label, LabelledDirectory
 
 INHERITED = (KUBERNETES, KUBELET, Path("/etc/containerd"), Path("/etc/cni"), Path("/opt/cni"))

@@ -11,9 +11,13 @@ from kubefort.model.cluster import arguments
 from kubefort.model.runtimes import BINARIES
 from kubefort.model.spec import Artifact, NodeSpec, SmokeTestSpec
 
-from kubefort_agent.core.components import Context, component, kubelet
+from kubefort_agent.core.components import component, kubelet
 from kubefort_agent.core.components.bundled_runtime import from_bundle
-from kubefort_agent.core.resources import Binary, DockerImage, Image, Resource
+from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.docker_image import DockerImage
+from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.system.facts import HostFacts
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from kubefort.model.spec import NodeSpec
 
-from kubefort_agent.core.resources import File, Link, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.link import Link
 from kubefort_agent.system.systemd import UNITS
 
 STAGGER_S = 3

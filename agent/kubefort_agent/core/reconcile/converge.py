@@ -21,21 +21,17 @@ from kubefort.system.paths import ETCD_DATA, KUBELET, KUBERNETES
 from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.reconcile.ledger import Entry, Ledger
-from kubefort_agent.core.resources import (
-    Binary,
-    CertificateFiles,
-    EtcdData,
-    Image,
-    Kubeconfig,
-    PodRoutes,
-    Resource,
-    Unit,
-    cleanup,
-    old_etcd_data,
-)
-from kubefort_agent.core.resources.base import ResourceError
+from kubefort_agent.core.resources import cleanup, old_etcd_data
+from kubefort_agent.core.resources.base import Resource, ResourceError
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.etcd_data import EtcdData
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.core.resources.undo import WipeCluster
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.system import Host
 from kubefort_agent.vip.client import ask, leave_services

@@ -8,8 +8,10 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
-from kubefort_agent.core.resources import Masquerade, PodRoutes, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.masquerade import Masquerade
 from kubefort_agent.core.resources.pod_attachments import HostPorts, PodBridge
+from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.system.inotify import FileWatch
 from kubefort_agent.system.network import netfilter, tunnel, tunnel_filter
 from kubefort_agent.system.network.routes import RouteWatch

@@ -37,8 +37,10 @@ from kubefort_agent.core.reconcile.missing_data import DataGate
 from kubefort_agent.core.reconcile.report import Report, is_paused
 from kubefort_agent.core.reconcile.route_follower import RouteFollower
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.resources import PodRoutes, Resource, cleanup
+from kubefort_agent.core.resources import cleanup
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.coordinator import keep_replica
+from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.system import Host, facts, memory
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.fingerprint import fingerprint

@@ -13,8 +13,8 @@ from kubefort.model.cluster import RunMode as Name
 from kubefort.model.log import LogQuery
 from kubefort.model.spec import NodeSpec
 
-from kubefort_agent.core.components import Component, Context
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.components.component import Component, Context
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.volume_source import volume_source
 from kubefort_agent.system.log_lines import Log
 
@@ -66,6 +66,3 @@ def log(spec: NodeSpec, query: LogQuery, root: Path) -> Log:
 async def restarts(spec: NodeSpec, component: str, root: Path) -> int:
     """Return a component's restart count from its run mode. Raises KubefortError or OSError."""
     return await RUN_MODES[require_run_mode(spec, component)].restarts(component, root)
-
-
-__all__ = ["RUN_MODES", "RunMode", "log", "restarts", "run"]

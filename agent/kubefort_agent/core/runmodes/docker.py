@@ -6,8 +6,11 @@ from pathlib import Path
 
 from kubefort.model.log import LogQuery
 
-from kubefort_agent.core.components import SCORE, UNPRIVILEGED_ID, Component, Context
-from kubefort_agent.core.resources import Container, DockerImage, Resource, Unit
+from kubefort_agent.core.components.component import SCORE, UNPRIVILEGED_ID, Component, Context
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.docker_image import DockerImage
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.log_lines import Log
 from kubefort_agent.system.runtimes import docker
 

@@ -9,9 +9,10 @@ from kubefort.config import kubectl_yaml
 from kubefort.kubeadm.names import READ_AT_START, RESTARTED_AT
 from kubefort.model.log import LogQuery
 
-from kubefort_agent.core.components import UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount
+from kubefort_agent.core.components.component import UNPRIVILEGED_ID, Component, Context, HttpCheck, Mount
 from kubefort_agent.core.components.patch import merge
-from kubefort_agent.core.resources import Resource, StaticPod
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system.kubelet import pod_logs
 from kubefort_agent.system.log_lines import Log
 

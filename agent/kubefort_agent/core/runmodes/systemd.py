@@ -14,9 +14,11 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.log import LogQuery
 
-from kubefort_agent.core.components import SCORE, Component, Context, Mount
-from kubefort_agent.core.resources import RequiredBinary, Resource, Unit
+from kubefort_agent.core.components.component import SCORE, Component, Context, Mount
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import DIRECTORY
+from kubefort_agent.core.resources.required_binary import RequiredBinary
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import journal, systemd
 from kubefort_agent.system.log_lines import Log
 

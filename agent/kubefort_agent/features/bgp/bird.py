@@ -16,8 +16,10 @@ from kubefort.model.bgp import YIELDING, Bgp, BgpPeer, Preference
 from kubefort.model.spec import Node
 
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources import RequiredBinary, Resource, Unit
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.host_files import Insert, Part
+from kubefort_agent.core.resources.required_binary import RequiredBinary
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.features.bgp.bird_config import BINARY, CONFIG, BirdConfig, Source
 from kubefort_agent.system.network.routes import PROTOCOL
 

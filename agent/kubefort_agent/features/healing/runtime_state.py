@@ -14,8 +14,8 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.spec import NodeSpec
 
-from kubefort_agent.core.resources import Unit
 from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes.docker import name as container_name
 from kubefort_agent.features.healing import containerd_damage, docker_damage
 from kubefort_agent.features.healing.layers import Comparer

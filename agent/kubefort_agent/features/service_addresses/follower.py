@@ -15,7 +15,7 @@ from kubefort_agent.core.reconcile.converge import CLUSTER, converge, own, remov
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import is_paused
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.features.service_addresses.resources import ServicesConfig, service_addresses
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts

@@ -26,9 +26,9 @@ from kubefort.system import files
 
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.network import vip_unit
-from kubefort_agent.core.resources import Resource, Secret
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference
-from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 from kubefort_agent.core.resources.undo import Undo, WithdrawServiceAddresses
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host

@@ -21,9 +21,9 @@ from kubefort.system.paths import PKI
 
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.network import vip_unit
-from kubefort_agent.core.resources import Resource, Secret
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference
-from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 from kubefort_agent.core.resources.undo import LeaveVipGroup, Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.features.service_addresses.resources import service_addresses

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from kubefort.model.cluster import CONTROL_PLANE
 
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 SMALL_FLEET = 250
 """Up to this number of workers, all agents keep their default intervals."""

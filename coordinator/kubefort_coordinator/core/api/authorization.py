@@ -23,7 +23,7 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.core.api.access import ACCESS
 from kubefort_coordinator.core.api.live_calls import Call, LiveCalls
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 
 LOG = log.get("access")

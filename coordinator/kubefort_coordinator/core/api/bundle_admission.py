@@ -16,7 +16,7 @@ from kubefort.model.spec import Artifact, NodeSpec, minor_of
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.render import artifacts_for, reaches
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 _MAY_BE_ADDED = {*components_of(CONTROL_PLANE), *BALANCERS, "crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl"}
 """Binaries that a running version may gain. Any other could hide one of the host's own on the PATH."""

@@ -12,7 +12,8 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.api.permissions import is_privileged_label
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Records, TokenRecord
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, TokenRecord
 
 NODE_TIMEOUT_S = 10.0
 

@@ -38,7 +38,7 @@ from kubefort_coordinator.core.engine.progress import differences
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations.registry import planners
 from kubefort_coordinator.core.pki import operators, users
-from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.state.records.documents import OperatorRecord
 from kubefort_coordinator.core.util import memory, off_loop
 
 AUDIT_PAGE = 1000

@@ -25,7 +25,7 @@ from kubefort_coordinator.core.checks.preflight import check_clock
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import free_pod_index, pod_cidrs, reaches, second_address
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, TokenRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, TokenRecord
 
 DISCONNECT_TIMEOUT_S = 35.0
 """Seconds to wait for the connection of a stopped or powered-off host to close; longer than the keepalive timeout."""

@@ -47,7 +47,7 @@ from kubefort_coordinator.core.desired.service_addresses import key_names, with_
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import may_fetch
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 PROTOCOL, OLDEST = 1, 1
 """The coordinator's protocol version, and the oldest agent protocol version that it supports."""

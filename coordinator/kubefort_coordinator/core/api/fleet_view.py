@@ -21,7 +21,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.pki import external_ca
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 
 @dataclass(slots=True)

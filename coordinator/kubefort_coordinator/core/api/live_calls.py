@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from kubefort.errors import KubefortError
 
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 T = TypeVar("T")
 

@@ -8,7 +8,8 @@ from kubefort.model.operation import OperationState
 
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 MAX_RESUMES = 20
 """How often a host may resume its own failed join. After that, only an operator can."""

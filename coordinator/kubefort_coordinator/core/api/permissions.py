@@ -26,7 +26,8 @@ from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.operation import OperationType, interruption
 from kubefort_coordinator.core.operations.registry import operation_types, planners
-from kubefort_coordinator.core.state.records import OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 _ROLLOUT = frozenset(field.encode_name for field in msgspec.structs.fields(RolloutOptions))
 """The role "operator" may set these for every kind below that has them, except for a gate command."""

@@ -19,7 +19,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 SLOTS = 16
 """Hosts that are sent to at once. They fill the link unless each takes less than a sixteenth of it."""

@@ -15,7 +15,7 @@ from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.clients.kubernetes.node_labels import apply_label_change
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 def require(cluster: Cluster, hosts: Iterable[HostRecord], changes: Mapping[str, NodeChange]) -> None:

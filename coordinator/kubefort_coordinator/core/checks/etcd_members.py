@@ -17,7 +17,8 @@ from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.version_overrides import source
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 def peer_url(host: HostRecord) -> str:

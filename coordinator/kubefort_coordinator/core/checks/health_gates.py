@@ -28,7 +28,7 @@ from kubefort_coordinator.core.clients.kubernetes import metrics, workloads
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 
 ERROR_RATIO_MARGIN = 0.01
 """Fraction of API requests that may fail in addition to the baseline error ratio."""

@@ -18,7 +18,7 @@ from kubefort.model.status import Check
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import artifacts_for
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.core.util.text import format_names
 

@@ -13,7 +13,7 @@ from kubefort.model.status import RuntimeStatus
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 
 

@@ -9,7 +9,7 @@ from kubefort.model.vip_status import status_of
 
 from kubefort_coordinator.core.checks.bgp_peers import not_established
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 KEY_IDS = 255
 

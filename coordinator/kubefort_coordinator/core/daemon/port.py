@@ -17,7 +17,7 @@ from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.api.transport.limits import KIB, Limits
 from kubefort_coordinator.core.api.transport.listener import Listener
 from kubefort_coordinator.core.api.transport.metering import MeteringInterceptor
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 _OPTIONS = (
     # Only a last resort: clients ping more often, and Connection notices when they stop or their host dies.

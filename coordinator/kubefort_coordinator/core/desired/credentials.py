@@ -14,7 +14,7 @@ from kubefort.pki.ca import CertificateAuthority, csr_for
 from kubefort_coordinator.core.desired import key_versions
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 COMMON_NAME = "kubefort-coordinator"
 DAY_S = 86400

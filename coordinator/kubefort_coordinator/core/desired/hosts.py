@@ -11,7 +11,8 @@ from kubefort.model.phases import only_waits
 from kubefort.model.spec import Stage
 
 from kubefort_coordinator.core.desired.render import reaches, running_version
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 
 
 class HostQueries:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kubefort.model.keys import SECRETS, SIGNING, STEPS, Key, KeyStep
 
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 KEY_OF: dict[str, Key] = {secret: key for key, secrets in SECRETS.items() for secret in secrets}
 

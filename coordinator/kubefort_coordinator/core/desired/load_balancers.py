@@ -10,7 +10,7 @@ from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.model.cluster import CONTROL_PLANE, WORKER, Cluster, LoadBalancer, Role, RunMode
 from kubefort.model.spec import STAGES, Artifact, Balancer, BalancerKind
 
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 
 def balanced(record: ClusterRecord | None) -> bool:

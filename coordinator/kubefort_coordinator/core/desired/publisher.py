@@ -34,8 +34,9 @@ from kubefort_coordinator.core.desired.render import (
 )
 from kubefort_coordinator.core.desired.service_addresses import by_node, with_addresses
 from kubefort_coordinator.core.pki.keystore import Pki, may_fetch
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
 
 if TYPE_CHECKING:

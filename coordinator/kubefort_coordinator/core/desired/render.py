@@ -31,7 +31,7 @@ from kubefort.model.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stag
 from kubefort_coordinator.core.desired.key_versions import rotated_keys, rotating_keys
 from kubefort_coordinator.core.desired.load_balancers import balancer_mode, balancer_of
 from kubefort_coordinator.core.desired.service_addresses import SERVICE_FIELDS, with_addresses_of
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 _WORKERS_BINARIES = ("kubelet", "kubectl", "kubeadm", "crictl")
 _NODE_PORTS = "service-node-port-range"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from kubefort.model.routes import RouteTable, RouteUpdate, difference, digest_of, encode_update
 
 from kubefort_coordinator.core.desired.routes import PodRoutes
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 MIN_DELAY_S, DELAY_PER_AGENT_S = 0.05, 0.002
 """Changes are collected for this long. Sending then takes the same share of the processor in a fleet of any size."""

@@ -10,7 +10,8 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.routes import pack_route
 
 from kubefort_coordinator.core.desired.render import peer_of, reaches
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Routes = tuple[tuple[str, str], ...]
 """(pod CIDR, gateway) pairs."""

@@ -14,7 +14,7 @@ from kubefort.model.service_addresses import MAX_ANNOUNCERS, ServiceAddress, in_
 from kubefort.model.spec import NodeSpec, VipKey
 
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 
 SERVICE_FIELDS = ("service_addresses", "service_key", "other_service_keys")
 

@@ -21,7 +21,7 @@ from kubefort_coordinator.core.desired.publisher import Publisher
 from kubefort_coordinator.core.desired.render import HOST_OWNED_FIELDS, changed_since
 from kubefort_coordinator.core.desired.route_feed import RouteFeed
 from kubefort_coordinator.core.state.events import EventRecorder
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 _NO_ROUTES = RouteTable(0, "")
 _NEVER_REVERTED = {"spec", "stage", "artifacts", "upgrade", "secrets", "key_versions", "rotating_keys"}

@@ -13,7 +13,8 @@ from kubefort.model.phases import with_phases
 from kubefort.model.text import printable_lines
 
 from kubefort_coordinator.core.engine.phase import Phase
-from kubefort_coordinator.core.state.records import OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 ENDED_KEPT = 100
 LARGE, LARGE_KEPT = 1000, 2

@@ -12,7 +12,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.concurrency import NOTHING, Interruption, Needs
 from kubefort_coordinator.core.engine.phase import Phase
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 A = TypeVar("A", bound=Document)
 Risk = Literal["none", "destructive", "refused"]

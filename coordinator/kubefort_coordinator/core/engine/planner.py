@@ -21,7 +21,7 @@ from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import interruption
 from kubefort_coordinator.core.engine.operation import A
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import off_loop
 
 

@@ -15,7 +15,8 @@ import msgspec
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
-from kubefort_coordinator.core.state.records import OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 RECONNECT_S = 30.0
 """How long a deferred operation waits for an agent that has just disconnected."""

@@ -24,7 +24,7 @@ from kubefort_coordinator.core.engine.concurrency import Time
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import memory, off_loop
 
 LOG = log.get("operations")

@@ -29,7 +29,7 @@ from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts, Wait
 from kubefort_coordinator.core.phases.nodes import CompleteBootstrap, RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.pki import external_ca
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 
 NEEDED = ("kubelet", *CONTROL_PLANE_COMPONENTS, "kube-proxy", "coredns", "pause")
 

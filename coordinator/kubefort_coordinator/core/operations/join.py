@@ -15,7 +15,7 @@ from kubefort_coordinator.core.phases.control_plane import JoinEtcd, StartContro
 from kubefort_coordinator.core.phases.hosts import PrepareHosts
 from kubefort_coordinator.core.phases.nodes import RegisterNode, RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyObjects
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 YIELDS_AFTER_S = 300.0
 """Seconds from its first start for which a worker's join can keep an upgrade or a rollout from starting."""

@@ -35,7 +35,7 @@ from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
-from kubefort_coordinator.core.state.records import HostRecord, LabelsAndTaints, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, OperationRecord
 
 FORCE = "join another control-plane host first, or run `kfctl node remove {} --force --no-drain` to accept the risk"
 LAST_SPEC_S = 1.0

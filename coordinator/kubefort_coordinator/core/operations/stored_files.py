@@ -11,8 +11,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.power import Bmc
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import Records
-from kubefort_coordinator.core.state.records.access import FEATURE
+from kubefort_coordinator.core.state.records.access import FEATURE, Records
 
 
 def require(coordinator: Coordinator, cluster: Cluster) -> None:

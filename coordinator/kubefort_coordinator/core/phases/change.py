@@ -24,8 +24,8 @@ from kubefort_coordinator.core.checks.startup import StartupWatch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
 from kubefort_coordinator.core.phases import cordon
-from kubefort_coordinator.core.state.records import Attempt, HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
 from kubefort_coordinator.core.util.text import first_lines
 
 

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import node_of
 from kubefort_coordinator.core.desired.version_overrides import etcd_sort_key
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 0.3

@@ -15,7 +15,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.state.records import Cordon, HostRecord
+from kubefort_coordinator.core.state.records.documents import Cordon, HostRecord
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0

@@ -18,7 +18,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of, reaches
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases.control_plane import POLL_INTERVAL_S
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 @dataclass(frozen=True)

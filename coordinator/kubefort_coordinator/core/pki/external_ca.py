@@ -18,7 +18,8 @@ from kubefort.model.overview import SigningRequest
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_matches, load_csr
 
-from kubefort_coordinator.core.state.records import CSRRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import CSRRecord
 
 HINT = "run `kfctl certs csr --output-dir DIR`, have the CSRs signed, then run `kfctl certs import FILE...`"
 

@@ -26,7 +26,7 @@ from kubefort.pki.ca import CA_LIFETIME, CertificateAuthority
 from kubefort.system import files
 from kubefort.system.paths import LOCAL_OPERATOR
 
-from kubefort_coordinator.core.state.records import FleetCARecord
+from kubefort_coordinator.core.state.records.documents import FleetCARecord
 from kubefort_coordinator.core.util import encryption, off_loop
 
 SERVICE_KEY = "service-key-"

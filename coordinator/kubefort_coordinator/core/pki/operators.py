@@ -9,7 +9,8 @@ from kubefort.model.access import ROLES, OperatorRole, includes
 from kubefort.model.text import printable
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.state.records import OperatorRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperatorRecord
 
 KEYS_KEPT = 8
 """The number of keys that root on the coordinator's host can issue for one name before the oldest stops working."""

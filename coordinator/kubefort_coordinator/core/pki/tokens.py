@@ -20,7 +20,8 @@ from kubefort.model.cluster import Role, Taint
 from kubefort.pki.ca import BACKDATED
 from kubefort.system import log
 
-from kubefort_coordinator.core.state.records import Records, TokenRecord
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import TokenRecord
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 
 _FORM = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases import cordon
-from kubefort_coordinator.core.state.records import HealthBaseline, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperationRecord
 from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 2.0

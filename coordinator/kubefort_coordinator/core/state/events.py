@@ -14,7 +14,7 @@ from kubefort.model.status import Event
 from kubefort.model.text import one_line
 from kubefort.system import log
 
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 LOG = log.get("coordinator")
 

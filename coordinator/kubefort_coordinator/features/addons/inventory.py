@@ -16,7 +16,7 @@ from kubefort.model.document import Object
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef
 
 CREATED = "kubefort.io/created-by-addon"

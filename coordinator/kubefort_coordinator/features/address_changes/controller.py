@@ -17,7 +17,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.address_changes import host_addresses
 from kubefort_coordinator.features.address_changes.phases import announce, has_left
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
-from kubefort_coordinator.core.state.records import HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import HostRecord, Settings
 
 
 def is_lost(coordinator: Coordinator, host: HostRecord) -> bool:

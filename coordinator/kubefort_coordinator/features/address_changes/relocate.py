@@ -24,7 +24,7 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.core.state.records import HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import HostRecord, Settings
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import InstallAddon

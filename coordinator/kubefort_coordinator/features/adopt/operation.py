@@ -31,7 +31,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.core.phases.nodes import CompleteBootstrap
-from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.adopt import addons

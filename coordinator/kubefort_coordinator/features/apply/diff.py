@@ -44,7 +44,7 @@ from kubefort.system import signatures
 
 from kubefort_coordinator.core.desired.load_balancers import default_endpoint, endpoint_after
 from kubefort_coordinator.core.desired.render import run_modes
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.address_changes.host_addresses import with_endpoint
 
 HIDDEN = "(hidden)"

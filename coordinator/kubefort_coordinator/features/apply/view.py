@@ -24,7 +24,7 @@ from msgspec.structs import fields, replace
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import default_endpoint
 from kubefort_coordinator.core.desired.render import run_modes
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Keys = tuple[str, ...]
 _PUBLIC = {each.encode_name for each in fields(Cluster) if SETTINGS[each.name].public}

@@ -14,8 +14,8 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.system import files, paths
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import Records, Settings
-from kubefort_coordinator.core.state.records.documents import RoutesRecord
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import RoutesRecord, Settings
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.records import ADDON_TABLE

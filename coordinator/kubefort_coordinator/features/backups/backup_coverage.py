@@ -16,7 +16,7 @@ from kubefort.model.overview import BackupOverview
 from kubefort.system import files, paths
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 RECEIPT = paths.BACKUP_RECEIPT.name
 MAX_RECEIPT_BYTES = 1 << 20

@@ -27,7 +27,7 @@ from kubefort.system import files, paths
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.state.audit import SPOOL
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.helm import WORKSPACE

@@ -16,7 +16,7 @@ from kubefort.model.text import one_line
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 
 PREFIX = "/kubefort-marker/"
 """Followed by the cluster's `data_id`, because several clusters may share an external etcd."""

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import (
     backup_coverage,

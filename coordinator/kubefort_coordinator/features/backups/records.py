@@ -8,7 +8,7 @@ from kubefort.model.spec import (
     Artifact,
 )
 
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.table import Table
 
 SNAPSHOT_SUFFIX = ".tar"

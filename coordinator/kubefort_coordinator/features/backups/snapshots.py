@@ -21,7 +21,8 @@ from kubefort_coordinator.core.checks.etcd_members import list_members, member_h
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.features.backups import backup_file, etcd_data, retention, snapshot_contents

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 15.0

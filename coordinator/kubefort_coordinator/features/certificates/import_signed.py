@@ -14,7 +14,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.pki import external_ca
-from kubefort_coordinator.core.state.records import CSRRecord
+from kubefort_coordinator.core.state.records.documents import CSRRecord
 from kubefort_coordinator.core.util.text import format_names
 
 

@@ -15,8 +15,8 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
-from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 def resolve(arguments: RenewArguments, coordinator: Coordinator) -> RenewArguments:

@@ -31,8 +31,8 @@ from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
-from kubefort_coordinator.core.state.records import HostRecord, Rotation
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord, Rotation
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.certificates.old_keys import DropOldCAs, ReencryptSecrets
 from kubefort_coordinator.features.certificates.rotate_workloads import (

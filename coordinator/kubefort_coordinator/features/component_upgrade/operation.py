@@ -31,8 +31,8 @@ from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
-from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups.phases import SaveSnapshot, replication_phases
 from kubefort_coordinator.features.backups.retention import BEFORE_UPGRADE

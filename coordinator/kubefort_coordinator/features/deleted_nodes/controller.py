@@ -20,7 +20,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.nodes import pressures
 from kubefort_coordinator.features.power.guards import FENCE, POWER

@@ -13,7 +13,7 @@ from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, remove_blocker
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 CONFIRM_S = 30.0
 """Seconds for which a member's data must be unusable, to rule out a restart or a slow disk."""

@@ -11,7 +11,7 @@ from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member, Me
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 
 TIMEOUT_S = 600.0
 """Timeout for compacting or defragmenting one member: enough for several GiB on a slow disk."""

@@ -19,7 +19,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.checks.etcd_members import member_of
 from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 TIMEOUT_S = 2.0
 _CHANGE_MEMBERS = (

@@ -18,7 +18,7 @@ from kubefort_coordinator.core.engine.operation import OperationType, Risk, chec
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
 from kubefort_coordinator.core.phases.nodes import RegisterNodes
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.etcd_repair import decision
 
 

@@ -10,7 +10,7 @@ from kubefort.model.health import Problem, Reason
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 
 _OWN_KINDS = ("bootstrap", "adopt", "join", "reset", "rebuild-etcd", "etcd-restore", "restore")
 """The operations that take a host through such a state. Until one is aborted, it has a finding of its own."""

@@ -20,7 +20,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.host_failure import endpoints, witnesses
 

@@ -15,7 +15,7 @@ from kubefort.model.health import Life
 from kubefort.v1 import fleet_pb2
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 WITNESSES = 3
 TIMEOUT_S = 8.0

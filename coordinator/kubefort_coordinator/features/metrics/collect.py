@@ -31,7 +31,7 @@ from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine import controller, journal
-from kubefort_coordinator.core.state.records import ClusterRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord
 from kubefort_coordinator.features.health.cluster import Background
 from kubefort_coordinator.features.health.connectivity import findings as connectivity
 from kubefort_coordinator.features.metrics import catalog, hosts

@@ -13,7 +13,7 @@ from kubefort.model.health import Reason
 from kubefort.model.overview import HostOverview
 from kubefort.model.status import NodeStatus
 
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.metrics import catalog
 from kubefort_coordinator.features.metrics.catalog import Sample
 

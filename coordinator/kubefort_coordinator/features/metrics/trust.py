@@ -16,7 +16,7 @@ from kubefort.system import files, paths
 
 from kubefort_coordinator.core.api.authorization import Caller, check_key, require_role
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 

@@ -18,7 +18,7 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.drain import CordonNode, DrainNode, UncordonNode
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 READ_TIMEOUT_S = 2.0
 

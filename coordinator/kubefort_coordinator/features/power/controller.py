@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power import evidence
 from kubefort_coordinator.features.power.decision import FENCE_WAIT_S, SETTLE_S, Action, Evidence, decide
 from kubefort_coordinator.features.power.evidence import Census, Checks

@@ -17,7 +17,7 @@ from kubefort.model.reboot import RebootArguments
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.decision import LEASE_STILL_S, SETTLE_S, Evidence, decide

@@ -14,7 +14,7 @@ from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power import (
     announcements,
     controller,

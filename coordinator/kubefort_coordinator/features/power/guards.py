@@ -19,7 +19,7 @@ from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.concurrency import Needs, Time
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch
 

@@ -26,7 +26,8 @@ from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import copy_database
 from kubefort_coordinator.features.backups import backup_file

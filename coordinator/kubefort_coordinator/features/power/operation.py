@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType, Risk
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import evidence, guards, switch
 from kubefort_coordinator.features.power.memory import PowerMemory
 

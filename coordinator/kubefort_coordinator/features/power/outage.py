@@ -10,7 +10,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.document import Document
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.table import Table
 from kubefort_coordinator.features.power.memory import PowerMemory
 

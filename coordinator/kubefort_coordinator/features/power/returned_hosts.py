@@ -14,7 +14,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power.guards import has_reported, operation_on
 
 KUBELET_TIMEOUT_S = 5.0

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power.bmc.call import Action, PowerError, Request, call
 from kubefort_coordinator.features.power.memory import PowerMemory
 

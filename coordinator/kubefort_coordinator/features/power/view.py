@@ -16,7 +16,7 @@ from kubefort.model.power_record import PowerRecord
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.power import switch

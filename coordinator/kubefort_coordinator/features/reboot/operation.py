@@ -33,7 +33,7 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.core.phases import cordon, drain
 from kubefort_coordinator.core.phases.cordon import return_to_service
-from kubefort_coordinator.core.state.records import OperationRecord, RebootState
+from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
 from kubefort_coordinator.core.util.text import first_lines, format_names
 
 UPDATE_TIMEOUT_S = 2 * 3600.0

@@ -16,7 +16,7 @@ from kubefort.model.reboot import RebootArguments, suspends_schedule
 from kubefort_coordinator.core.checks import clocks, health_gates, host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.rollout.order import rollout_order
-from kubefort_coordinator.core.state.records import HealthBaseline, HostRecord
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 
 
 async def due(coordinator: Coordinator) -> RebootArguments | None:

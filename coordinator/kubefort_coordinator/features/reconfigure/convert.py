@@ -27,8 +27,8 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
-from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 
 GROUPS = (("kube-apiserver", "etcd"), ("kube-controller-manager", "kube-scheduler"), (PROXY,))

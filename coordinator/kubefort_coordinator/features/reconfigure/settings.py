@@ -37,8 +37,8 @@ from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
-from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.nodes import labels

@@ -16,7 +16,7 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.engine.phase import Wait
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.etcd_repair import defragment_phases as steps
 from kubefort_coordinator.features.replication.replica import Replica
 

@@ -17,7 +17,7 @@ from kubefort.system import files, log, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records import Settings
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.replication.replica import Replica

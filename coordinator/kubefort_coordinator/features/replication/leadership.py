@@ -23,7 +23,8 @@ from kubefort.system.sd_notify import notify
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records import Records, Settings
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup import roll_back, take_over

@@ -25,7 +25,7 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.operations.stored_files import in_use
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY, Pki
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT

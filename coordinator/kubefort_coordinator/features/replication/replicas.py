@@ -13,7 +13,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import Wait
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HealthBaseline
+from kubefort_coordinator.core.state.records.documents import HealthBaseline
 from kubefort_coordinator.features.health import hosts
 from kubefort_coordinator.features.replication.memory import Switch
 from kubefort_coordinator.features.replication.store_phases import StartCoordinators, begin_epoch, delete_old_state

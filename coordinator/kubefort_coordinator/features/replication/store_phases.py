@@ -13,7 +13,7 @@ from kubefort_coordinator.core.checks import health_gates, host_health, replicat
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
-from kubefort_coordinator.core.state.records import HealthBaseline, OperatorRecord
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperatorRecord
 from kubefort_coordinator.features.replication.etcd_store import PREFIX
 from kubefort_coordinator.features.replication.memory import Switch
 

@@ -35,7 +35,7 @@ from kubefort_coordinator.core.phases.control_plane import (
 from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.phases import CopySnapshots

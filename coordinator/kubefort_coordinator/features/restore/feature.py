@@ -11,7 +11,7 @@ from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.restore import (
     accept_data,
     accept_disks,

@@ -26,8 +26,8 @@ from kubefort_coordinator.core.desired.render import pod_index_of, run_modes
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.hosts import Preflight
-from kubefort_coordinator.core.state.records import HostRecord, Rotation
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord, Rotation
 from kubefort_coordinator.features.restore.held_keys import Files, complete_versions
 
 ANSWER_S = 30.0

@@ -33,7 +33,7 @@ from kubefort_coordinator.core.desired.load_balancers import require_image
 from kubefort_coordinator.core.desired.render import free_pod_index, node_of, run_modes, running_version
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import HostRecord, LabelsAndTaints, Settings
+from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, Settings
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.desired.service_addresses import by_node, in_term
-from kubefort_coordinator.core.state.records import HostRecord, ServicesRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, ServicesRecord
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress, problem
 

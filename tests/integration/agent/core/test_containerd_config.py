@@ -16,9 +16,11 @@ from kubefort.model.host_files import secret_name, with_sources
 from kubefort_agent.core.components import host_files
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.runtime import containerd_needs
-from kubefort_agent.core.resources import ContainerdConfig, PluginLinks, Resource, Secret
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.containerd_config import ContainerdConfig
 from kubefort_agent.core.resources.containerd_merge import Needs
-from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.plugin_links import PluginLinks
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 from kubefort_agent.features.health.containerd_settings import check_containerd
 from kubefort_agent.features.preflight.containerd import configuration
 from kubefort_agent.system import Host, facts

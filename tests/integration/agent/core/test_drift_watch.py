@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from kubefort_agent.core.resources import PodRoutes
+from kubefort_agent.core.resources.route import PodRoutes
 
 
 @pytest.mark.parametrize("change", ["route del 10.244.1.0/24", "address add 192.0.2.1/24 dev lo"])
@@ -15,7 +15,7 @@ def test_routes_are_watched(tmp_path: Path, change: str) -> None:
     code = f"""
 import asyncio, pathlib, subprocess
 from kubefort_agent.core.reconcile.drift_watch import DriftWatcher
-from kubefort_agent.core.resources import PodRoutes
+from kubefort_agent.core.resources.route import PodRoutes
 async def main():
     for command in ("link set lo up", "route add 10.244.1.0/24 dev lo"):
         subprocess.run(["ip", *command.split()], check=True)

@@ -15,9 +15,9 @@ from kubefort.model.spec import EtcdMembership, Stage
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.process import Output, run
 from kubefort_agent import desired
-from kubefort_agent.core.resources import StaticPod
 from kubefort_agent.core.resources.etcd_founding import RECORD, EtcdFounding
 from kubefort_agent.core.resources.starts import forget_start
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.runtimes.containerd import Containerd

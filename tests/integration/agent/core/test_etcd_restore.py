@@ -15,8 +15,9 @@ from kubefort.model.spec import Artifact, EtcdRestore, minor_of
 from kubefort.system import files
 from kubefort.system.etcdutl import BUMP, can_bump
 from kubefort.system.paths import ETCD_DATA
-from kubefort_agent.core.resources import EtcdOrigin, restore_check
+from kubefort_agent.core.resources import restore_check
 from kubefort_agent.core.resources.base import ResourceError
+from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.system import Host
 from kubefort_agent.system.host import CoordinatorSource
 from kubefort_agent.system.runtimes import bolt

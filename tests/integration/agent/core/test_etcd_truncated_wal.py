@@ -7,7 +7,7 @@ import os
 import urllib.request
 from pathlib import Path
 
-from kubefort_agent.core.resources import EtcdData
+from kubefort_agent.core.resources.etcd_data import EtcdData
 from kubefort_agent.system import Host
 from kubefort_agent.system.etcd_wal import FIRST
 

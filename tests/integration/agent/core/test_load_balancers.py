@@ -19,7 +19,7 @@ from kubefort.model.spec import Balancer, BalancerKind
 from kubefort_agent.core.components.balancer import STATUS_PORT
 from kubefort_agent.core.components.haproxy import settings as haproxy_settings
 from kubefort_agent.core.components.nginx import settings as nginx_settings
-from kubefort_agent.core.resources import LiveFile
+from kubefort_agent.core.resources.live_file import LiveFile
 from kubefort_agent.system import Host
 
 from tests.lab.paths import locked

@@ -11,7 +11,7 @@ import pytest
 from kubefort.system import files, paths
 from kubefort_agent import desired
 from kubefort_agent.core.components import component
-from kubefort_agent.core.resources import Binary
+from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.label import Label, LabelledDirectory
 from kubefort_agent.core.runmodes import static_pod
 from kubefort_agent.system import Host

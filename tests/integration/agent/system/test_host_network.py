@@ -167,7 +167,8 @@ def test_flushed_rules_and_the_routes_of_a_restored_link_are_noticed() -> None:
         """
         from pathlib import Path
         from kubefort_agent.core.reconcile import drift_watch
-        from kubefort_agent.core.resources import Masquerade, PodRoutes
+        from kubefort_agent.core.resources.masquerade import Masquerade
+        from kubefort_agent.core.resources.route import PodRoutes
 
         async def main():
             drift_watch.APART = 0

@@ -14,7 +14,7 @@ from kubefort.errors import KubefortError
 from kubefort.system import files
 from kubefort.system.process import run
 from kubefort.system.retry import within
-from kubefort_agent.core.resources import StaticPod
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import Host
 from kubefort_agent.system.processes import age, is_stopped, listening, masters, named, wait_until_gone
 

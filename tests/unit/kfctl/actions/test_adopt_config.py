@@ -8,7 +8,7 @@ import pytest
 import yaml
 from kfctl.actions.adopt import _settings
 from kfctl.actions.adopt_config import cluster_file
-from kubefort.config import loader
+from kubefort.config import loader, validation
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
 from kubefort.kubeadm.flags import HOST_ADDRESS
@@ -112,4 +112,4 @@ def test_subnets_that_a_new_cluster_may_not_have_are_adopted_with_a_warning(subn
     file = _settings(text, None)
     _, errors, warnings = loader.problems(text, "applied later", file.cluster())
     assert (errors, any("Subnets" in each for each in warnings)) == ([], True)
-    assert "error" in {each.severity for each in loader.validate(file.cluster(), file.hosts, new=True)}
+    assert "error" in {each.severity for each in validation.validate(file.cluster(), file.hosts, new=True)}

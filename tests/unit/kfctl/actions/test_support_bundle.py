@@ -20,7 +20,8 @@ from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.support import SupportPart
 from kubefort.system import paths
-from kubefort_coordinator.core.state.records import OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 from tests.support import planted

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort.config import loader
+from kubefort.config import loader, validation
 from kubefort.config.flag_check import name_problems
 from kubefort.config.loader import ClusterFile
 
@@ -26,7 +26,7 @@ def parsed(component: str, settings: str, more: str = "") -> ClusterFile:
 
 
 def found(component: str, settings: str, more: str = "") -> list[tuple[str, str]]:
-    problems = loader.validate(parsed(component, settings, more).cluster("v1.34.3"))
+    problems = validation.validate(parsed(component, settings, more).cluster("v1.34.3"))
     return [(each.severity, each.path.removeprefix(f"components.{component}.")) for each in problems]
 
 
@@ -198,7 +198,7 @@ def test_flag_that_drops_a_default_is_a_warning(component: str, flag: str, value
 def test_address_of_one_host_suits_only_a_single_control_plane(planes: int, severity: str) -> None:
     hosts = ", ".join(f"{{name: cp{n}, role: control-plane, address: 10.0.0.{n + 1}}}" for n in range(planes))
     file = parsed(SCHEDULER, "extraArgs: {bind-address: 10.0.0.1}", f"hosts: [{hosts}]")
-    problems = loader.validate(file.cluster("v1.34.3"), file.hosts)
+    problems = validation.validate(file.cluster("v1.34.3"), file.hosts)
     assert [(each.severity, OWN in each.message) for each in problems] == [(severity, True)]
 
 

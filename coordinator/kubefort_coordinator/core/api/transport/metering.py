@@ -30,7 +30,7 @@ from kubefort_coordinator.core.api.transport.limits import (
     Quota,
 )
 from kubefort_coordinator.core.api.transport.listener import Listener
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.util.budget import Budget
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"

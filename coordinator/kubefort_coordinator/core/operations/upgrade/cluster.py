@@ -49,7 +49,7 @@ from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryAr
 from kubefort_coordinator.core.phases.hosts import PreflightMembers
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
-from kubefort_coordinator.core.state.records import OperationRecord, UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord, UpgradeRecord
 from kubefort_coordinator.core.util.text import first_lines, format_names
 
 

@@ -22,8 +22,8 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.core.util.text import format_names
 

@@ -27,8 +27,8 @@ from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import requi
 from kubefort_coordinator.core.phases import drain
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
-from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord, NodeUpgradeState
 from kubefort_coordinator.core.util.text import format_names
 
 RETURN_TIMEOUT_S = 120.0

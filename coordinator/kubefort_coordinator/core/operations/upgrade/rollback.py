@@ -39,8 +39,8 @@ from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.drain import drain_host
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.core.state.records import HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.util.text import format_names
 
 

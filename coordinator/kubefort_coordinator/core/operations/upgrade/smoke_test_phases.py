@@ -20,7 +20,7 @@ from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.render import artifacts_for
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase, Withdrawn, wait_for_all
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.text import format_names
 
 CHECK = "SmokeTest"

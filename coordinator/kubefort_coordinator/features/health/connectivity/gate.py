@@ -14,7 +14,7 @@ from kubefort_coordinator.core.agents.connectivity_results import Result
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
 from kubefort_coordinator.core.phases import cordon
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.health.connectivity import check, findings
 

@@ -23,7 +23,7 @@ from kubefort.model.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.core.resources import Image
+from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.healing import containerd_damage, image_repair
 from kubefort_agent.features.healing.runtime_damage import RETRY_S, SCAN_S, STUCK_S, ContainerdWatcher

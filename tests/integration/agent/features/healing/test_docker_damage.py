@@ -17,7 +17,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.spec import Artifact
 from kubefort.system.paths import ARTIFACTS
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
-from kubefort_agent.core.resources import DockerImage
+from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.features.healing.runtime_state import DockerState
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker

@@ -21,7 +21,7 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.core.pki.tokens import Tokens
-from kubefort_coordinator.core.state.records import OperatorRecord, TokenRecord
+from kubefort_coordinator.core.state.records.documents import OperatorRecord, TokenRecord
 
 from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running, events

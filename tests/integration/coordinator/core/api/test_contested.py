@@ -20,7 +20,7 @@ from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.core.api import contested
 from kubefort_coordinator.core.api.transport.limits import Limits
-from kubefort_coordinator.core.state.records import FleetCARecord
+from kubefort_coordinator.core.state.records.documents import FleetCARecord
 
 from tests.support.coordinator.operators import status_of
 from tests.support.coordinator.records import node, seen

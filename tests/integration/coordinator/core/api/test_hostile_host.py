@@ -22,7 +22,7 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.core.api import own_operation
 from kubefort_coordinator.core.api.permissions import role_for_request
 from kubefort_coordinator.core.operations import join, reset
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 
 from tests.support.coordinator.kinds import OPERATION_TYPES

@@ -19,7 +19,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.api.redaction import without_quotations
 from kubefort_coordinator.core.api.transport import metering
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util.budget import Budget
 
 from tests.support.coordinator.fakes import workload

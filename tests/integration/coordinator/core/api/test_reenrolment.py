@@ -12,7 +12,7 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.core.api import enrolment
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 from tests.support.coordinator.records import node, seen
 from tests.support.coordinator.world import Host, World

@@ -25,7 +25,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort.v1 import fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.core.engine import journal
-from kubefort_coordinator.core.state.records import LabelsAndTaints, OperationRecord
+from kubefort_coordinator.core.state.records.documents import LabelsAndTaints, OperationRecord
 from kubefort_coordinator.main import setup
 
 from tests.support.coordinator.operators import add_operator, audit, status_of

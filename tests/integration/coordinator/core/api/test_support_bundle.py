@@ -26,7 +26,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import files
 from kubefort_agent.features.logs import support as collector
 from kubefort_coordinator.core.checks.host_health import not_converged
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 from tests.support import planted
 from tests.support.coordinator.operators import add_operator

@@ -27,7 +27,8 @@ from kubefort.model.cluster import Cluster, HostEntry
 from kubefort.model.spec import NodeSpec
 from kubefort.pki import identity
 from kubefort.v1.control_pb2 import IssueKubeconfigRequest
-from kubefort_agent.core.components import Component, Context, component
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.system.facts import HostFacts
 
 from tests.lab.artifacts import CURRENT, OLDEST, PACKAGED, fetch_binaries, minor

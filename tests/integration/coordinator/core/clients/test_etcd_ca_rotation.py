@@ -15,7 +15,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.desired.key_versions import versions
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Rotation
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Rotation
 
 from tests.support.servers import binaries
 from tests.support.servers.processes import Process, etcd_argv, eventually, free_ports

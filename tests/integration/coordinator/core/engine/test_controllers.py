@@ -15,7 +15,7 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.daemon.server import CONTROLLERS
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.host_failure import dead_hosts
 from kubefort_coordinator.features.registry import FEATURES
 

@@ -33,7 +33,7 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.engine import queue
-from kubefort_coordinator.core.state.records import Attempt
+from kubefort_coordinator.core.state.records.documents import Attempt
 from msgspec.structs import replace
 
 from tests.support.coordinator.crash_injection import Killed

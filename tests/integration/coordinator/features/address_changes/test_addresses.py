@@ -16,11 +16,11 @@ from kubefort.model.operation import OperationState, RelocateArguments, SetAddre
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort_agent import desired
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources import EtcdOrigin
+from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.api import claims
 from kubefort_coordinator.core.checks import preflight
-from kubefort_coordinator.core.state.records import Settings
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.features.address_changes import controller, host_addresses
 from msgspec.structs import replace
 

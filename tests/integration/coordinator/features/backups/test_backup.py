@@ -18,7 +18,7 @@ from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.state.records.documents import OperatorRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups.backup import take_over
 from kubefort_coordinator.features.backups.backup import write as write_backup

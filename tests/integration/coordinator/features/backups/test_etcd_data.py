@@ -19,7 +19,7 @@ from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.api.fleet_view import without_hosts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.registry import FEATURES

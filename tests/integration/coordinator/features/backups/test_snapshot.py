@@ -11,7 +11,7 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.cluster import Cluster, EtcdSnapshots
 from kubefort.model.etcd_operation import SnapshotArguments, VerifySnapshotArguments
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import backup_file, schedule, snapshot_contents, snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 from kubefort_coordinator.features.registry import FEATURES

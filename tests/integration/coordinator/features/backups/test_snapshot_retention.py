@@ -19,7 +19,7 @@ from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations.reset import ResetHost
-from kubefort_coordinator.core.state.records import OperationRecord, OperatorRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord, OperatorRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup_file, retention, schedule, snapshots
 from kubefort_coordinator.features.backups.backup import write as write_backup

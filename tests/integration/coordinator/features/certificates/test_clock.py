@@ -17,7 +17,7 @@ from kubefort.pki import identity
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.phases import restart
-from kubefort_coordinator.core.state.records import RebootState, Settings
+from kubefort_coordinator.core.state.records.documents import RebootState, Settings
 from kubefort_coordinator.features.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.features.power import guards as power_guards
 from kubefort_coordinator.features.virtual_ip import schedule

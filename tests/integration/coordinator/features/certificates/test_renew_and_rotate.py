@@ -12,7 +12,7 @@ from kubefort.errors import Refused
 from kubefort.model.cluster import HostEntry
 from kubefort.model.keys import SECRETS, STEPS, Key
 from kubefort.model.operation import OperationState, RenewArguments, RotateArguments
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.certificates.rotate import RecordKeyStep
 
 from tests.support.coordinator.crash_injection import Killer, live_through

@@ -29,7 +29,7 @@ from kubefort_coordinator.core.api.fleet_ca import MAX_OPERATOR_KEYS
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records import OperatorRecord
+from kubefort_coordinator.core.state.records.documents import OperatorRecord
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup, backup_coverage
 from kubefort_coordinator.features.certificates import rotate_fleet_ca

@@ -18,13 +18,13 @@ from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.pki import identity
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.supervisor import Supervisor
-from kubefort_agent.core.resources import EtcdOrigin
+from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.system import Host
 from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.registry import FEATURES
 

@@ -19,7 +19,7 @@ from kubefort.model.health import Reason
 from kubefort.model.operation import OperationState
 from kubefort.system.process import run
 from kubefort_coordinator.core.api.fleet_view import FleetView
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.metrics import collect
 from msgspec.structs import replace
 

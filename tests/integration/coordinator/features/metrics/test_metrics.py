@@ -32,7 +32,7 @@ from kubefort.system import paths, tls
 from kubefort.system.retry import within
 from kubefort.system.supervisor import Supervisor
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.metrics import endpoint
 from kubefort_coordinator.features.metrics.endpoint import Endpoint

@@ -19,7 +19,7 @@ from kubefort.model.spec import EtcdMembership
 from kubefort.model.status import Facts
 from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.power import lost_quorum, outage
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.leadership import LeaderElection

@@ -26,7 +26,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import MERGE, Kubernete
 from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Pause
-from kubefort_coordinator.core.state.records import Settings
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.features.power import fence, returned_hosts
 from kubefort_coordinator.features.power import guards as power_guards
 from kubefort_coordinator.features.power import operation as power

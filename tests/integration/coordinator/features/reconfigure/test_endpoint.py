@@ -19,7 +19,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import BgpSession, BgpStatus, Check, Facts, NodeStatus
 from kubefort_coordinator.core.api import claims
 from kubefort_coordinator.core.engine import planner
-from kubefort_coordinator.core.state.records import ClusterRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import view

@@ -42,7 +42,8 @@ from kubefort.system import files, paths, shutdown
 from kubefort.system.retry import within
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
-from kubefort_coordinator.core.state.records import Records, Settings
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.core.state.store import Store, migrations
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE

@@ -20,7 +20,7 @@ from kubefort.model.status import NodeStatus, Pending
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.clients.etcd.client import Member
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair

@@ -27,8 +27,7 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records import Settings
-from kubefort_coordinator.core.state.records.documents import RebootState
+from kubefort_coordinator.core.state.records.documents import RebootState, Settings
 from kubefort_coordinator.core.util import disk_space, encryption
 from kubefort_coordinator.features.backups import (
     backup,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 from kubefort.model.service_addresses import ServiceAddress
 from kubefort.v1.fleet_pb2 import FetchSecretRequest
-from kubefort_coordinator.core.state.records import ServicesRecord
+from kubefort_coordinator.core.state.records.documents import ServicesRecord
 
 from tests.support.coordinator.records import node
 from tests.support.coordinator.services import POOL, set_pool

@@ -23,8 +23,13 @@ from kubefort.system.paths import ARTIFACTS
 from kubefort.system.process import CommandFailed
 from kubefort_agent import desired
 from kubefort_agent.core.components.smoke_tests import smoke_tests
-from kubefort_agent.core.resources import Image, Masquerade, Module, NoSwap, Resource, Sysctl
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.masquerade import Masquerade
+from kubefort_agent.core.resources.module import Module
 from kubefort_agent.core.resources.smoke_test import SmokeTest
+from kubefort_agent.core.resources.swap import NoSwap
+from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.core.resources.undo import RemoveImage
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.runtime_versions import RuntimeWatcher

@@ -6,7 +6,8 @@ import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import ComponentSettings, Volume
 from kubefort.model.spec import Node
-from kubefort_agent.core.components import Component, Context, component
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.system.facts import HostFacts
 
 from tests.support.agent.specs import CP2, EXISTING, make_cluster, make_context, make_spec

@@ -17,8 +17,8 @@ from kubefort.model.host_files import secret_name
 from kubefort_agent.core.components import component, host_files
 from kubefort_agent.core.reconcile.converge import CLUSTER, own, remove_unwanted
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.resources import Resource, Secret
-from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
 from kubefort_agent.features.preflight.containerd import registry_files
 from kubefort_agent.system import Host
 

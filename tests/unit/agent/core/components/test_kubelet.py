@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 from kubefort.model.cluster import ComponentSettings, Taint
 from kubefort.model.spec import Node
-from kubefort_agent.core.components import Context
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import configuration, flags, kubelet
-from kubefort_agent.core.resources import File, Kubeconfig, Unit
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.facts import HostFacts
 
 from tests.support.agent.specs import CP1, W1, make_cluster, make_context, make_spec

@@ -9,10 +9,16 @@ import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import ComponentSettings, Failover, LoadBalancer, RunMode
 from kubefort.model.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec
-from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import api_server
 from kubefort_agent.core.components.probes import probes
-from kubefort_agent.core.resources import Container, LiveFile, RequiredBinary, Resource, StaticPod, Unit
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.live_file import LiveFile
+from kubefort_agent.core.resources.required_binary import RequiredBinary
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes import run
 from kubefort_agent.desired import resources
 from kubefort_agent.features.virtual_ip.resources import vip_health

@@ -14,7 +14,8 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, RUN_MODES
 from kubefort.kubeadm.ports import of_host
 from kubefort.model.cluster import ComponentSettings, RunMode, Volume
 from kubefort.model.spec import Artifact
-from kubefort_agent.core.components import Context, component
+from kubefort_agent.core.components import component
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.probes import probes
 from kubefort_agent.core.resources.volume_source import VolumeSource
 from kubefort_agent.core.runmodes import run, static_pod, systemd

@@ -7,11 +7,14 @@ import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.cluster import ComponentSettings, Proxy
 from kubefort.model.spec import Node
-from kubefort_agent.core.components import Context
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import configuration
 from kubefort_agent.core.components.runtime import cni_config, pod_network, runtime
-from kubefort_agent.core.resources import ContainerdConfig, CrictlConfig, File, PluginLinks, Unit
+from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
 from kubefort_agent.core.resources.containerd_merge import Needs
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.plugin_links import PluginLinks
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.facts import HostFacts
 
 from tests.support.agent.specs import make_context, make_spec

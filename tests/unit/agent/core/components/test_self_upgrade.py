@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort.model import reasons
 from kubefort_agent.core.components.self_upgrade import INSTALLER
-from kubefort_agent.core.resources import Installed
+from kubefort_agent.core.resources.packages import Installed
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from kubefort.model.spec import Node
 from kubefort_agent.core.components.stagger import stagger
-from kubefort_agent.core.resources import File
+from kubefort_agent.core.resources.file import File
 
 from tests.support.agent.specs import make_cluster, make_spec
 

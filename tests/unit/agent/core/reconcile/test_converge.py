@@ -16,7 +16,10 @@ from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.resources import File, Image, Resource, cleanup
+from kubefort_agent.core.resources import cleanup
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.package_version import PackageVersion
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.system import Host

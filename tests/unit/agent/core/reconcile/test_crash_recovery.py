@@ -9,20 +9,18 @@ from pathlib import Path
 
 import pytest
 from kubefort.model.spec import Artifact
-from kubefort_agent.core.resources import (
-    Binary,
-    CertificateFiles,
-    Directory,
-    File,
-    Image,
-    Kubeconfig,
-    Link,
-    Resource,
-    Secret,
-    StaticPod,
-    Sysctl,
-    Unit,
-)
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.secret import Secret
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.sysctl import Sysctl
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, KUBELET, Signer

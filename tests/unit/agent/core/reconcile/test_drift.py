@@ -12,19 +12,17 @@ from typing import Any
 import pytest
 from kubefort.model.spec import Artifact
 from kubefort.system.paths import CONTAINERD_RECORDS
-from kubefort_agent.core.resources import (
-    CertificateFiles,
-    File,
-    Image,
-    Kubeconfig,
-    NoSwap,
-    PodRoutes,
-    Resource,
-    Secret,
-    StaticPod,
-    Sysctl,
-    Unit,
-)
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.route import PodRoutes
+from kubefort_agent.core.resources.secret import Secret
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.swap import NoSwap
+from kubefort_agent.core.resources.sysctl import Sysctl
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries

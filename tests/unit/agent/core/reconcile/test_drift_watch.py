@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from kubefort_agent.core.reconcile import drift_watch, reconciler
 from kubefort_agent.core.reconcile.drift_watch import DriftWatcher
-from kubefort_agent.core.resources import Unit
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 from kubefort_agent.system.inotify import FileWatch
 

@@ -15,7 +15,8 @@ from kubefort.system.process import CommandFailed
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import Report
 from kubefort_agent.core.reconcile.spec_file import SpecFile
-from kubefort_agent.core.resources import File, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host

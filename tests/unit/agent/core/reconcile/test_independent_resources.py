@@ -11,7 +11,8 @@ from kubefort.model.spec import Balancer, Node, NodeSpec
 from kubefort_agent.core.components import haproxy, nginx
 from kubefort_agent.core.reconcile import missing_data
 from kubefort_agent.core.reconcile.converge import converge
-from kubefort_agent.core.resources import PodRoutes, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.route import PodRoutes
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 

@@ -12,7 +12,10 @@ from kubefort.model.spec import Artifact
 from kubefort.system.paths import COORDINATOR, DATABASE, DISK_RECORDS, ETCD_DATA, KUBELET, MANIFESTS, STATE
 from kubefort_agent import desired
 from kubefort_agent.core.components.disks import directories
-from kubefort_agent.core.resources import File, StaticPod, Unit, cleanup
+from kubefort_agent.core.resources import cleanup
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.wait_for_disks import wait

@@ -10,7 +10,10 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.spec import Artifact
 from kubefort.system.process import CommandFailed
-from kubefort_agent.core.resources import Binary, File, Image, Unit
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.image import Image
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes.containerd import full_reference
 

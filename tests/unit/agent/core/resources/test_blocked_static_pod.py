@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from kubefort.system import files
-from kubefort_agent.core.resources import StaticPod
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import Host
 
 from tests.support.agent.processes import process

@@ -10,7 +10,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.certificates import Certificate
-from kubefort_agent.core.resources import CertificateFiles, Kubeconfig, StaticPod
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import CoordinatorSource, Host
 from kubefort_agent.system.pki import SPREAD, renewal_share
 

@@ -13,7 +13,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.pki.ca import subject
-from kubefort_agent.core.resources import CertificateFiles, Kubeconfig
+from kubefort_agent.core.resources.certificate import CertificateFiles
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.system import CoordinatorSource, Host
 
 NOW = datetime.datetime.now(datetime.timezone.utc)

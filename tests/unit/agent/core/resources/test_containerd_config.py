@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.system import files
-from kubefort_agent.core.resources import ContainerdConfig, CrictlConfig, Resource
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
 from kubefort_agent.core.resources.containerd_merge import Needs
 from kubefort_agent.features.preflight.containerd import other_networks
 from kubefort_agent.system import Host, facts

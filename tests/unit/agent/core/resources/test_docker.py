@@ -10,7 +10,8 @@ import docker as sdk
 import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.spec import Artifact
-from kubefort_agent.core.resources import Container, DockerImage
+from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker as host_docker
 

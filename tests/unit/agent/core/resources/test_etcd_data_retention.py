@@ -10,7 +10,9 @@ from kubefort.errors import KubefortError
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.core.resources import Directory, EtcdData, EtcdOrigin
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.etcd_data import EtcdData
+from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.core.resources.undo import RemoveCoordinator
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.disks import EtcdDataWatcher

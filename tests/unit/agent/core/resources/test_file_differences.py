@@ -6,8 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from kubefort_agent.core.resources import File
-from kubefort_agent.core.resources.file import MAX_ADDED_LINES, text_difference
+from kubefort_agent.core.resources.file import MAX_ADDED_LINES, File, text_difference
 from kubefort_agent.system import Host
 
 PATH = Path("/etc/example")

@@ -5,8 +5,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from kubefort_agent.core.resources import Directory, File, Link, Resource, Secret, StaticPod
-from kubefort_agent.core.resources.secret import REPLACED, held
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.directory import Directory
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.link import Link
+from kubefort_agent.core.resources.secret import REPLACED, Secret, held
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import Host
 
 Place = Callable[[str, str], Path]

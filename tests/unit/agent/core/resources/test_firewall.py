@@ -12,7 +12,7 @@ from kubefort.model.spec import Balancer, NodeSpec
 from kubefort.system import files, paths
 from kubefort.system.process import CommandFailed
 from kubefort_agent.core.components.network_managers import network_managers
-from kubefort_agent.core.resources import Firewall
+from kubefort_agent.core.resources.firewall import Firewall
 from kubefort_agent.core.resources.undo import ClosePorts
 from kubefort_agent.system import Host
 

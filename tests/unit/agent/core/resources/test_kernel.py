@@ -6,7 +6,11 @@ from pathlib import Path
 
 import pytest
 from kubefort.errors import KubefortError
-from kubefort_agent.core.resources import Module, NoSwap, PodRoutes, Sysctl, cleanup
+from kubefort_agent.core.resources import cleanup
+from kubefort_agent.core.resources.module import Module
+from kubefort_agent.core.resources.route import PodRoutes
+from kubefort_agent.core.resources.swap import NoSwap
+from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from kubefort_agent.core.resources import KubeletFiles, resolv_conf, shutdown_delay
+from kubefort_agent.core.resources import resolv_conf, shutdown_delay
+from kubefort_agent.core.resources.kubelet_files import KubeletFiles
 from kubefort_agent.core.resources.resolv_conf import PodResolvConf
 from kubefort_agent.core.resources.shutdown_delay import ShutdownDelay
 from kubefort_agent.features.preflight.disks import empty_directories

@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from kubefort_agent.core.resources import LiveFile
+from kubefort_agent.core.resources.live_file import LiveFile
 from kubefort_agent.system import Host, processes
 
 from tests.support.agent.processes import process

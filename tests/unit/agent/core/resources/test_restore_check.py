@@ -8,7 +8,8 @@ from kubefort.model.spec import Artifact, RestoreCheck
 from kubefort.system import files
 from kubefort_agent import desired
 from kubefort_agent.core.reconcile.report import Report
-from kubefort_agent.core.resources import EtcdData, restore_check
+from kubefort_agent.core.resources import restore_check
+from kubefort_agent.core.resources.etcd_data import EtcdData
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 

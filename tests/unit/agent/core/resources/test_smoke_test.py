@@ -12,7 +12,9 @@ from kubefort.model.cluster import ComponentSettings
 from kubefort.model.spec import Artifact, SmokeTestSpec, Upgrade
 from kubefort.system.process import CommandFailed
 from kubefort_agent import desired
-from kubefort_agent.core.resources import Binary, Image, smoke_test
+from kubefort_agent.core.resources import smoke_test
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.system import CoordinatorSource, Host
 from kubefort_agent.system.facts import HostFacts

@@ -16,7 +16,10 @@ from kubefort.system import files
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.core.reconcile.converge import observe
 from kubefort_agent.core.reconcile.ledger import Ledger
-from kubefort_agent.core.resources import EtcdOrigin, StaticPod, StopBarrier, static_pod_control
+from kubefort_agent.core.resources import static_pod_control
+from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.stop_barrier import StopBarrier
 from kubefort_agent.system import Host, processes
 
 from tests.support.agent.processes import process

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError
 from kubefort.system import files
-from kubefort_agent.core.resources import CertificateFiles
+from kubefort_agent.core.resources.certificate import CertificateFiles
 from kubefort_agent.system import Host
 
 from tests.support.agent import certificates

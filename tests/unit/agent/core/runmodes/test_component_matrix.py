@@ -13,8 +13,15 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import components_of
 from kubefort.model.cluster import ComponentSettings, RunMode, VirtualIP, Volume
 from kubefort.model.spec import Artifact, Node
-from kubefort_agent.core.components import Component, Context, component, kubelet
-from kubefort_agent.core.resources import Container, DockerImage, File, Kubeconfig, Resource, StaticPod, Unit
+from kubefort_agent.core.components import component, kubelet
+from kubefort_agent.core.components.component import Component, Context
+from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.container import Container
+from kubefort_agent.core.resources.docker_image import DockerImage
+from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.kubeconfig import Kubeconfig
+from kubefort_agent.core.resources.static_pod import StaticPod
+from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes import RUN_MODES, docker, run, systemd
 from kubefort_agent.desired import resources
 from kubefort_agent.features.virtual_ip.resources import VipConfig

@@ -8,7 +8,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS as COMPONENTS
 from kubefort.kubeadm.names import READ_AT_START
 from kubefort.model.cluster import ComponentSettings
 from kubefort_agent.core.components import component
-from kubefort_agent.core.resources import StaticPod
+from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.core.runmodes.static_pod import resources
 
 from tests.support.agent.specs import make_context

@@ -12,7 +12,7 @@ from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.service_addresses import ServiceAddress, ServiceLoadBalancer
 from kubefort.model.spec import Node, NodeSpec, VipKey
 from kubefort.system import files
-from kubefort_agent.core.resources import Resource
+from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
 from kubefort_agent.features.service_addresses import follower
 from kubefort_agent.features.service_addresses.resources import ServicesConfig

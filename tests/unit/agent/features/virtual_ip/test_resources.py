@@ -11,7 +11,7 @@ from kubefort.firewall.rules import for_host
 from kubefort.model import vip
 from kubefort.model.cluster import VirtualIP
 from kubefort.system import files
-from kubefort_agent.core.components import Context
+from kubefort_agent.core.components.component import Context
 from kubefort_agent.features.virtual_ip.resources import VipConfig, anycast_file, interfaces, vip_file, virtual_ip
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts

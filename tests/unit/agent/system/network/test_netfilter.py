@@ -3,7 +3,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from kubefort_agent.core.resources import Masquerade, masquerade
+from kubefort_agent.core.resources import masquerade
+from kubefort_agent.core.resources.masquerade import Masquerade
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import firewall, netfilter
 

@@ -14,7 +14,8 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.core.api.access import ACCESS
 from kubefort_coordinator.core.api.authorization import address_of, authorise, status_of
 from kubefort_coordinator.core.pki.keystore import Pki, may_fetch
-from kubefort_coordinator.core.state.records import HostRecord, OperatorRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperatorRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 

@@ -16,11 +16,11 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.permissions import OPERATOR_TYPES, role_for_operation, role_for_request
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
-from kubefort_coordinator.core.state.records import (
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
     HostRecord,
     OperationRecord,
-    Records,
     Settings,
     TokenRecord,
 )

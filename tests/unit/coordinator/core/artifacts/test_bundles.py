@@ -18,7 +18,7 @@ from kubefort.model.status import Facts
 from kubefort.system import files
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 
 

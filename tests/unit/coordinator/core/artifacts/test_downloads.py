@@ -23,7 +23,8 @@ from kubefort_coordinator.core.artifacts.downloads import (
     RateLimiter,
     rate_limit,
 )
-from kubefort_coordinator.core.state.records import OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 

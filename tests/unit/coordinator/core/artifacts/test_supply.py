@@ -23,7 +23,13 @@ from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, NodeUpgradeState, Settings, UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import (
+    ClusterRecord,
+    HostRecord,
+    NodeUpgradeState,
+    Settings,
+    UpgradeRecord,
+)
 from kubefort_coordinator.features.component_upgrade import operation as component
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade

@@ -21,7 +21,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import publisher, route_feed
 from kubefort_coordinator.core.desired.render import render
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.registry import FEATURES
 

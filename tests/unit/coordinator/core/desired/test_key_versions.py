@@ -14,7 +14,7 @@ from kubefort.model.keys import READERS, SECRETS, SIGNING, STEPS, KeyStep, resta
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.desired.key_versions import rotated_secrets, rotating_keys, versions
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Rotation
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Rotation
 
 from tests.support.paths import REPOSITORY
 

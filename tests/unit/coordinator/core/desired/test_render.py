@@ -25,7 +25,8 @@ from kubefort.model.spec import (
 )
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
-from kubefort_coordinator.core.state.records import (
+from kubefort_coordinator.core.state.records.documents import (
+    Attempt,
     ClusterRecord,
     Cordon,
     HealthBaseline,
@@ -37,7 +38,6 @@ from kubefort_coordinator.core.state.records import (
     ServiceKeys,
     UpgradeRecord,
 )
-from kubefort_coordinator.core.state.records.documents import Attempt
 
 from tests.support.coordinator.simulated_hosts import Fleet
 

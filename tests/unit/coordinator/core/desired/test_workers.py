@@ -12,7 +12,7 @@ from kubefort.model.document import encode
 from kubefort.model.spec import NodeSpec, VipKey
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.desired.render import render
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from msgspec.structs import replace
 
 PRIVATE = ComponentSettings(

@@ -14,7 +14,8 @@ from kubefort.model.status import Facts
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
 from kubefort_coordinator.core.engine.progress import differences
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from msgspec.structs import replace
 
 from tests.support.coordinator.runner import Arguments, Bench

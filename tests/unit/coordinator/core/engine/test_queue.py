@@ -13,7 +13,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, planner, queue
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
 from kubefort_coordinator.core.engine.planner import Planner, Steps
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 from tests.support.coordinator.runner import Arguments, Bench
 

@@ -12,7 +12,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 from tests.support.coordinator.runner import Arguments, Bench
 

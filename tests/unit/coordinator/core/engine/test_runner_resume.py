@@ -13,7 +13,7 @@ from kubefort.model.overview import Overview
 from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Wait
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 
 from tests.support.coordinator.runner import Arguments, Bench

@@ -13,7 +13,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.status import Facts, NodeStatus, Pending
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Wait
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.adopt.operation import CompareHosts
 from kubefort_coordinator.features.component_upgrade.operation import UpgradeComponent
 from kubefort_coordinator.features.registry import FEATURES

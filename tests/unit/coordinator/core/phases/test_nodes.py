@@ -9,7 +9,7 @@ from kubefort.model.status import Facts
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.phases.nodes import StartNodes
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.registry import FEATURES
 
 

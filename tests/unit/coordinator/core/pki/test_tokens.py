@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kubefort.errors import InvalidInput, Refused
 from kubefort_coordinator.core.pki.tokens import RateLimit, Tokens
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 

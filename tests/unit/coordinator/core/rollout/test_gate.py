@@ -18,7 +18,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, W
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.phases.restart import Restart
 from kubefort_coordinator.core.rollout.gate import HealthGate, RecordProblems
-from kubefort_coordinator.core.state.records import HealthBaseline, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperationRecord
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import get_type_hints
 
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 
 def field_types(record: type[ClusterRecord | HostRecord]) -> dict[str, object]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from kubefort_coordinator.core.state.records import Records, Settings
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import Settings
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 

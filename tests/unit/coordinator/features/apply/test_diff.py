@@ -19,7 +19,7 @@ from kubefort.model.operation import (
     StoreArguments,
 )
 from kubefort.model.status import Facts
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.apply.diff import Changes, changes
 
 AUDIT = ComponentSettings(extra_args={"audit-log-maxage": "30"})

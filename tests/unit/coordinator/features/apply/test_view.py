@@ -36,7 +36,7 @@ from kubefort_coordinator.core.desired.render import with_run_modes
 from kubefort_coordinator.core.engine.planner import Steps, start
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.apply import planner, view

@@ -20,7 +20,7 @@ from kubefort_coordinator.core.api import authorization
 from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
 from kubefort_coordinator.core.state.store import migrations
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord

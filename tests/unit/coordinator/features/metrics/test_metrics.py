@@ -16,7 +16,7 @@ from kubefort.model.service_addresses import ServiceAddress
 from kubefort.model.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
 from kubefort.system import files
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import OperationRecord, ServicesRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord, ServicesRecord
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.metrics import collect, hosts
 from kubefort_coordinator.features.registry import FEATURES

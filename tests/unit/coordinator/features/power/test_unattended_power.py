@@ -24,7 +24,13 @@ from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, OperationRecord, RebootState, Settings
+from kubefort_coordinator.core.state.records.documents import (
+    ClusterRecord,
+    HostRecord,
+    OperationRecord,
+    RebootState,
+    Settings,
+)
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import controller, evidence, fence, outage, returned_hosts
 from kubefort_coordinator.features.power import switch as power

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.desired.render import render
 from kubefort_coordinator.core.engine.phase import DONE, Done, Phase
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.reconfigure.load_balancer import (
     OPERATION_TYPE,
     AddEndpointSANs,

@@ -8,7 +8,8 @@ from pathlib import Path
 from kubefort.model.cluster import Cluster, HostFile
 from kubefort.pki import fleet_ca
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state.records import ClusterRecord, FleetCARecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, FleetCARecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.replication.replica import Replica
 

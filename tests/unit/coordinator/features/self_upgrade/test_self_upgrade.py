@@ -14,7 +14,7 @@ from kubefort.model.operation import SelfUpgradeArguments
 from kubefort.model.status import Condition, Facts, NodeStatus, Pending
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, Settings
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
 from kubefort_coordinator.features.self_upgrade import result as self_upgrade_status

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
-from kubefort_coordinator.core.state.records import Cordon
+from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.service_addresses import holders, keys

@@ -19,7 +19,7 @@ from kubefort.model.operation import ApplyArguments, ServicePoolArguments
 from kubefort.model.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
 from kubefort.model.status import BgpStatus, NodeStatus
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import Cordon
+from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.apply import planner
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses import pool as service_pool

@@ -23,7 +23,7 @@ from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Pending
 from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.core.operations.upgrade import smoke_test_phases
-from kubefort_coordinator.core.state.records import CSRRecord
+from kubefort_coordinator.core.state.records.documents import CSRRecord
 
 from tests.support.coordinator.crash_injection import Killer, live_through
 from tests.support.coordinator.fakes import bundle

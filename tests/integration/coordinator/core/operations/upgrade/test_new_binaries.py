@@ -38,7 +38,7 @@ from kubefort_coordinator.core.api.permissions import role_for_operation
 from kubefort_coordinator.core.checks import host_health, startup
 from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.phases.control_plane import JoinEtcd
-from kubefort_coordinator.core.state.records import NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.component_upgrade import multi_minor
 from kubefort_coordinator.features.etcd_repair import member_lists

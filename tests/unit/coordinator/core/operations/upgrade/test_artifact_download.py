@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort_coordinator.core.engine.phase import DONE, Wait
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import DistributeArtifacts
-from kubefort_coordinator.core.state.records import UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import UpgradeRecord
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import CompleteUpgrade
-from kubefort_coordinator.core.state.records import UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import UpgradeRecord
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 

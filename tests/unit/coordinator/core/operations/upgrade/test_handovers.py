@@ -15,7 +15,7 @@ from kubefort_coordinator.core.operations.upgrade import leases
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import PROXY_WAIT_S, UpdateKubeProxy
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.core.phases import drain
-from kubefort_coordinator.core.state.records import NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import NodeUpgradeState, UpgradeRecord
 from msgspec.structs import replace
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.operations.upgrade.cluster import make_plan
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.core.operations.upgrade.rollback import RollBackNodes
 from kubefort_coordinator.core.rollout.gate import HealthGate
-from kubefort_coordinator.core.state.records import NodeUpgradeState, UpgradeRecord
+from kubefort_coordinator.core.state.records.documents import NodeUpgradeState, UpgradeRecord
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Etcd, Fleet
 
