@@ -60,8 +60,8 @@ class Bench:
                 name,
                 Arguments,
                 lambda arguments: f"Try {', '.join(arguments.hosts)}",
-                lambda arguments: arguments.hosts,
                 lambda arguments, _: tuple(Fake(host) for host in arguments.hosts),
+                lambda arguments: arguments.hosts,
                 real.needs,
             )
             for name, real in OPERATION_TYPES.items()

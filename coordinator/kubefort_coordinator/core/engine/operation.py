@@ -46,8 +46,8 @@ class OperationType(Generic[A]):
         name: The `kind` of its requests, which is also the prefix of its operation IDs.
         arguments: The document type of the request.
         title: Returns the description that operators see.
-        hosts: Returns the hosts that the operation affects.
         phases: Returns the phases, in order.
+        hosts: Returns the hosts that the operation affects.
         needs: What it needs to itself, which decides what may run at the same time.
         repairs: Whether a rollout that only waits gives way to it, as it does to every operation that is short.
         precheck: Waits until the coordinator knows enough about the hosts to accept an operator's request.
@@ -77,8 +77,8 @@ class OperationType(Generic[A]):
     name: str
     arguments: type[A]
     title: Callable[[A], str]
-    hosts: Callable[[A], tuple[str, ...]]
     phases: Callable[[A, Coordinator], tuple[Phase, ...]]
+    hosts: Callable[[A], tuple[str, ...]] = lambda arguments: ()
     needs: Needs = NOTHING
     repairs: bool = False
     precheck: Callable[[Coordinator], Awaitable[None]] = _ready

@@ -113,7 +113,6 @@ OPERATION_TYPE = OperationType(
     arguments=AddonArguments,
     needs=concurrency.ROLLING,
     title=lambda arguments: f"Change add-ons: {_names(arguments) or 'settings'}",
-    hosts=lambda _: (),
     phases=_phases,
     check=_check,
     begin=_begin,
@@ -126,7 +125,6 @@ REPAIR = OperationType(
     arguments=AddonArguments,
     needs=concurrency.ROLLING,
     title=lambda arguments: f"Repair add-ons: {_names(arguments)}",
-    hosts=lambda _: (),
     phases=lambda arguments, _: (
         *([PutBackObjects()] if arguments.core else []),
         *(RepairAddon(addon=name) for name in arguments.install),

@@ -52,7 +52,6 @@ SAVE = OperationType(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
     title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
-    hosts=lambda arguments: (),
     phases=_phases,
     check=check,
     # A request without a name asks for the data of now, which the stopped operation may not save again.
@@ -64,7 +63,6 @@ VERIFY = OperationType(
     name="etcd-snapshot-verify",
     arguments=VerifySnapshotArguments,
     title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
 )
@@ -80,7 +78,6 @@ FETCH = OperationType(
     name="etcd-snapshot-fetch",
     arguments=FetchSnapshotArguments,
     title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
     live_warnings=_stored,
@@ -101,7 +98,6 @@ DELETE = OperationType(
     name="etcd-snapshot-delete",
     arguments=DeleteSnapshotArguments,
     title=lambda arguments: f"Delete etcd snapshot {arguments.name}",
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
     check=_check_delete,
     resume_risk=lambda stopped, coordinator: "destructive",

@@ -32,7 +32,6 @@ OPERATION_TYPE = OperationType(
     name="rotate-snapshot-key",
     arguments=RotateSnapshotKeyArguments,
     title=lambda arguments: "Rotate the snapshot key",
-    hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (CreateSnapshotKey(),),
     warnings=lambda arguments, coordinator: (
         "no existing backup can decrypt future snapshots; run `kfctl backup FILE` right afterwards",

@@ -59,6 +59,5 @@ OPERATION_TYPE = OperationType(
     name="import-certificates",
     arguments=ImportArguments,
     title=lambda arguments: f"Import {len(arguments.certificates)} certificate(s)",
-    hosts=lambda arguments: (),
     phases=phases,
 )

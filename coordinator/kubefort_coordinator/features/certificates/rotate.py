@@ -298,7 +298,6 @@ OPERATION_TYPE = OperationType(
     arguments=RotateArguments,
     needs=concurrency.ROLLING,
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
-    hosts=lambda arguments: (),
     phases=phases,
     resolve=resolve,
     check=check,

@@ -235,7 +235,6 @@ OPERATION_TYPE = OperationType(
     arguments=RotateFleetCAArguments,
     needs=concurrency.ROLLING,
     title=lambda arguments: "Rotate the fleet CA",
-    hosts=lambda arguments: (),
     phases=phases,
     warnings=warnings,
 )

@@ -18,7 +18,6 @@ OPERATION_TYPE = OperationType(
     name="defragment-etcd",
     arguments=DefragmentEtcdArguments,
     title=lambda arguments: "Defragment etcd",
-    hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (CompactEtcd(), DefragmentEtcd(), ClearAlarm()),
     check=check,
     resumed_by_request=lambda stopped, coordinator: False,  # what it has repaired may be broken again

@@ -67,7 +67,6 @@ OPERATION_TYPE = OperationType(
     arguments=PowerSettingsArguments,
     needs=concurrency.LABEL,
     title=title,
-    hosts=lambda _: (),
     phases=lambda arguments, _: (RecordPowerSettings(arguments=arguments),),
     check=check,
 )

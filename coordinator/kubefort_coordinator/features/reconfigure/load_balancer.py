@@ -475,7 +475,6 @@ OPERATION_TYPE = OperationType(
     arguments=LoadBalancerArguments,
     needs=concurrency.ROLLING,
     title=title,
-    hosts=lambda arguments: (),
     phases=phases,
     resolve=resolve,
     check=check,

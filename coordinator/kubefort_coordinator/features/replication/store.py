@@ -70,7 +70,6 @@ OPERATION_TYPE = OperationType(
     title=lambda arguments: (
         "Choose the store automatically" if arguments.to == "auto" else f"Move the coordinator state to {arguments.to}"
     ),
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: phases(arguments.to),
     check=check,
     begin=begin,

@@ -56,7 +56,6 @@ OPERATION_TYPE = OperationType(
     name="accept-etcd-data",
     arguments=AcceptEtcdDataArguments,
     title=lambda _: "Accept the data in etcd",
-    hosts=lambda _: (),
     phases=_phases,
     precheck=etcd_data.watch,
     resolve=_resolve,

@@ -92,7 +92,6 @@ OPERATION_TYPE = OperationType(
     name="confirm-restore",
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",
-    hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore(), ConfirmOperators()),
     satisfied=lambda arguments, coordinator: (
         not (coordinator.records.is_unconfirmed() or coordinator.records.are_operators_unconfirmed())

@@ -127,7 +127,6 @@ OPERATION_TYPE = OperationType(
     arguments=ServicePoolArguments,
     needs=concurrency.LABEL,
     title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
-    hosts=lambda arguments: (),
     phases=phases,
     check=check,
     warnings=warnings,

@@ -78,7 +78,6 @@ OPERATION_TYPE = OperationType(
     arguments=VipMoveArguments,
     needs=concurrency.VIP,
     title=lambda arguments: f"Move the virtual IP to {arguments.host or 'the next host'}",
-    hosts=lambda arguments: (),
     phases=phases,
     check=check,
     ended=vip.clear_preferences,

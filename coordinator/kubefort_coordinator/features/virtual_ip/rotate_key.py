@@ -206,7 +206,6 @@ OPERATION_TYPE = OperationType(
     arguments=VipRotateKeyArguments,
     needs=concurrency.VIP,
     title=lambda arguments: "Rotate the VRRP authentication key",
-    hosts=lambda arguments: (),
     phases=phases,
     check=check,
 )
