@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from kubefort.model.operation import OperationState
+from kubefort.model.text import format_names
 
 Action = Literal["cluster", "coordinator", "start", "take-over", "confirm", "resume", "restore-etcd", "sync"]
 RefusalReason = Literal[
@@ -425,4 +426,4 @@ _DATA = {
 
 def listed(names: Sequence[str]) -> str:
     """Join the first names, and count the others."""
-    return ", ".join(names[:LISTED]) + (f" and {len(names) - LISTED} more" if len(names) > LISTED else "")
+    return format_names(names, LISTED)

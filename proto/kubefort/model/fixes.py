@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable, Sequence
 from typing import Literal
@@ -146,3 +147,8 @@ def merged(by_host: Sequence[Fixes]) -> Fixes:
     """Return all fixes of the first host, and those of the next hosts that repair something."""
     others = (each for own in by_host[1:MAX_HOSTS] for each in own if each.kind in ("run", "power-on"))
     return ordered((*by_host[0], *others))
+
+
+def argument(name: str) -> str:
+    """Return a name that the API server does not validate, for use in a command; or "NAME" if that is not safe."""
+    return name if re.fullmatch(r"\w[\w.-]{0,252}", name, re.ASCII) else UNSAFE_NAME

@@ -1,6 +1,7 @@
-"""Make text from a host, a client or the Kubernetes API safe to store, log and print."""
+"""Make text from a host, a client or the Kubernetes API safe to store, log and print, and format values."""
 
 import re
+from collections.abc import Sequence
 
 ELLIPSIS = "..."
 
@@ -63,3 +64,14 @@ def duration(seconds: float) -> str:
 def is_number(text: str) -> bool:
     """Return whether `text` is a whole number of at most 18 ASCII digits. `int` refuses very long ones."""
     return text.isascii() and text.isdecimal() and len(text) <= 18
+
+
+def format_names(names: Sequence[str], most: int = 5) -> str:
+    """Join names with commas. Beyond `most` names, end with "and N more"."""
+    more = f" and {len(names) - most} more" if len(names) > most else ""
+    return ", ".join(names[:most]) + more
+
+
+def first_lines(lines: Sequence[str], most: int = 20) -> list[str]:
+    """Return at most `most` of the lines, followed by "and N more" if there are more."""
+    return [*lines[:most], f"and {len(lines) - most} more"] if len(lines) > most else [*lines]

@@ -19,6 +19,7 @@ from kubefort.kubeadm import kubelet
 from kubefort.model import tunnel
 from kubefort.model.routes import pack_route
 from kubefort.model.status import Check
+from kubefort.model.text import format_names
 
 from kubefort_agent.system import Host
 from kubefort_agent.system.network import tunnel as device
@@ -139,5 +140,4 @@ def _largest(prober: Prober, address: str, mtu: int) -> int:
 
 
 def _addresses(targets: Sequence[Target]) -> str:
-    more = f" and {len(targets) - SHOWN} more" if len(targets) > SHOWN else ""
-    return ", ".join(sorted(each.address for each in targets)[:SHOWN]) + more
+    return format_names(sorted(each.address for each in targets), SHOWN)

@@ -12,6 +12,7 @@ from kubefort.model import runtimes
 from kubefort.model.bundle import Bundle, Manifest
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, NodeSpec, minor_of
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -20,7 +21,6 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 
 _MAY_BE_ADDED = {*components_of(CONTROL_PLANE), *BALANCERS, "crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl"}
 """Binaries that a running version may gain. Any other could hide one of the host's own on the PATH."""
-_SHOWN = 5
 
 
 async def add(coordinator: Coordinator, directory: Path, initial_keys: Sequence[str] = ()) -> Manifest:
@@ -66,9 +66,10 @@ def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None
         if (found := [*_changes_on(coordinator, host, manifest)])
     }
     if changed:
-        what = _some(sorted({each for found in changed.values() for each in found}))
+        what = format_names(sorted({each for found in changed.values() for each in found}))
+        hosts = format_names(sorted(changed))
         raise Refused(
-            f"cannot add the bundle for {version}: it would change {what} on {_some(sorted(changed))}, all at once",
+            f"cannot add the bundle for {version}: it would change {what} on {hosts}, all at once",
             "to change these files one host at a time, add another version's bundle and run `kfctl upgrade apply` or "
             "`kfctl upgrade apply --component`; to add images, keep the other files: pass the current bundle to "
             "`kfctl bundle create --base`; during an upgrade, run `kfctl upgrade rollback` first"
@@ -82,7 +83,8 @@ def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None
         new = {each.artifact for each in manifest.artifacts}
         if lost := sorted({_title(each) for each in coordinator.bundles.artifacts(version) if each not in new}):
             raise Refused(
-                f"cannot add the bundle for {version}: it would change {_some(lost)}, which a rollback returns to",
+                f"cannot add the bundle for {version}: it would change {format_names(lost)}, "
+                "which a rollback returns to",
                 "use a bundle of another version, or one that only adds files",
             )
 
@@ -125,7 +127,3 @@ def _changes(spec: NodeSpec, new: Sequence[Artifact]) -> Iterator[str]:
 
 def _title(artifact: Artifact) -> str:
     return artifact.ref or artifact.name
-
-
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kubefort.errors import Refused
+from kubefort.model.text import format_names
 from kubefort.pki.ca import BACKDATED
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.util.text import format_names
 
 TOLERANCE_S = BACKDATED.total_seconds()
 """Clocks that differ by less accept each other's new certificates."""

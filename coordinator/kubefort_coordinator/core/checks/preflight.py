@@ -15,12 +15,12 @@ from kubefort.model.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import artifacts_for
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.core.util.text import format_names
 
 MAX_SKEW_S = 30.0
 RESPONSE_TIMEOUT_S = 60.0

@@ -10,11 +10,11 @@ from kubefort.model.cluster import Cluster, ContainerRuntime
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.runtimes import unmet_requirement, version_of
 from kubefort.model.status import RuntimeStatus
+from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 
 def reported(coordinator: Coordinator, host: str) -> RuntimeStatus | None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 SKIP_HINT = "to continue without unreachable workers, re-run the command with --on-unreachable=skip"
 

@@ -10,14 +10,13 @@ from typing import ClassVar
 from kubefort.errors import Refused, Unavailable
 from kubefort.model import fixes
 from kubefort.model.health import Problem, Reason
-from kubefort.model.text import quoted
+from kubefort.model.text import format_names, quoted
 from kubefort.system import log
 from kubefort.system.supervisor import Supervisor, Watcher
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.util.text import format_names
 
 LOG = log.get("controllers")
 

@@ -18,6 +18,7 @@ from typing import ClassVar, cast
 import msgspec
 from kubefort.errors import Unavailable
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.text import first_lines
 
 from kubefort_coordinator.core.checks import etcd_members, host_health, vip
 from kubefort_coordinator.core.checks.startup import StartupWatch
@@ -26,7 +27,6 @@ from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pa
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
-from kubefort_coordinator.core.util.text import first_lines
 
 
 @dataclass

@@ -10,6 +10,7 @@ import msgspec
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import endpoint
 from kubefort.model.spec import EtcdMembership
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks.etcd_members import etcd_source, list_members, member_health, member_of, peer_url
 from kubefort_coordinator.core.checks.host_health import not_converged
@@ -20,7 +21,6 @@ from kubefort_coordinator.core.desired.render import node_of
 from kubefort_coordinator.core.desired.version_overrides import etcd_sort_key
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 0.3
 

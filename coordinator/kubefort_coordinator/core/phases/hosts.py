@@ -8,12 +8,12 @@ from typing import ClassVar
 from kubefort import findings
 from kubefort.errors import KubefortError
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates, host_health, pod_subnets, preflight, unchecked
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.core.util.text import format_names
 
 
 @dataclass(frozen=True)

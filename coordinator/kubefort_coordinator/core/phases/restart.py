@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import ClassVar
 
+from kubefort.model.text import format_names
+
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 
 def now(coordinator: Coordinator) -> str:

@@ -12,6 +12,7 @@ from kubefort.errors import Unavailable
 from kubefort.model import windows
 from kubefort.model.operation import GateName, GateSettings
 from kubefort.model.phases import GATE
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import health_gates, host_health
@@ -20,7 +21,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperationRecord
-from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 2.0
 INITIAL_POLL_INTERVAL_S = 0.5

@@ -18,6 +18,7 @@ from kubefort.model import bgp, windows
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import GateName, GateSettings, RolloutOptions
 from kubefort.model.rollout_defaults import MAX_GATE_SCRIPT
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
@@ -25,7 +26,6 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, RecordProblems
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
-from kubefort_coordinator.core.util.text import format_names
 
 A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]

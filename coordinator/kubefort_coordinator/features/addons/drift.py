@@ -12,12 +12,12 @@ from kubefort.model import fixes
 from kubefort.model.addons import Addon, AddonArguments
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import AddonOverview
+from kubefort.model.text import format_names
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content, inventory, own_objects, releases
 from kubefort_coordinator.features.addons.memory import LastCheck
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, ObjectRef

@@ -17,6 +17,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.fixes import Fix
 from kubefort.model.health import Problem, Reason
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -24,7 +25,6 @@ from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import PLACEMENT
 from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import inventory
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef

@@ -9,7 +9,7 @@ from typing import ClassVar
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.addons import Addon
 from kubefort.model.health import Reason
-from kubefort.model.text import abridged
+from kubefort.model.text import abridged, format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.clients.kubernetes import workloads
@@ -17,7 +17,6 @@ from kubefort_coordinator.core.clients.kubernetes.client import NotServed, Unexp
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import charts, content, drift, manifests, own_objects, readiness
 from kubefort_coordinator.features.addons.memory import CoreObjects, LastCheck
 from kubefort_coordinator.features.addons.prune import Pruning, require_network_kept

@@ -13,6 +13,7 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model import fixes
 from kubefort.model.crash_signatures import termination_log
 from kubefort.model.document import Object
+from kubefort.model.fixes import argument
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line, quoted
 from kubefort.system.retry import within
@@ -20,7 +21,6 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.clients.kubernetes import workloads
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, SAMPLES, KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.util.text import argument
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.records import AddonRecord
 

@@ -9,6 +9,7 @@ import msgspec
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.addresses import canonical, split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.checks.etcd_members import member_of, peer_url
@@ -18,7 +19,6 @@ from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outco
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 
 def has_left(coordinator: Coordinator, host: HostRecord) -> bool:

@@ -15,6 +15,7 @@ from kubefort.kubeadm.addresses import canonical, host_port, network_of, public_
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import RelocateArguments
 from kubefort.model.service_addresses import parse_range
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import replication, vip
@@ -25,7 +26,6 @@ from kubefort_coordinator.core.engine.operation import OperationType, checked_by
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.state.records.documents import HostRecord, Settings
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import InstallAddon
 from kubefort_coordinator.features.address_changes import host_addresses

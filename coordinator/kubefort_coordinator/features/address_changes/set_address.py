@@ -9,6 +9,7 @@ from typing import ClassVar
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SetAddressArguments
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import rollout
@@ -20,7 +21,6 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import InstallAddon
 from kubefort_coordinator.features.address_changes import host_addresses

@@ -17,6 +17,7 @@ from kubefort.model.cluster import CONTROL_PLANE, HostKubelet
 from kubefort.model.operation import AdoptArguments
 from kubefort.model.spec import Artifact, EtcdMembership, Upgrade
 from kubefort.model.status import Check, KubeletFiles
+from kubefort.model.text import format_names
 from kubefort.system.paths import PKI
 from msgspec.structs import replace
 
@@ -33,7 +34,6 @@ from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.core.phases.nodes import CompleteBootstrap
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.adopt import addons
 from kubefort_coordinator.features.backups.phases import SaveSnapshot
 

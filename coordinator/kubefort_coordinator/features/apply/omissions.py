@@ -14,10 +14,10 @@ from kubefort.model import document, host_files
 from kubefort.model.addons import Addon
 from kubefort.model.bgp import BgpPeer
 from kubefort.model.cluster import Cluster, HostEntry, HostFile, Taint
+from kubefort.model.text import format_names
 from msgspec.structs import fields, replace
 
 from kubefort_coordinator.core.desired.load_balancers import kind_of
-from kubefort_coordinator.core.util.text import format_names
 
 _KEY_LISTS = ("certSans", "trustedKeys", "etcdSnapshots.recipients")
 

@@ -11,6 +11,7 @@ from typing import Any
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.operation import ResetArguments, UpgradeArguments
 from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.model.text import format_names
 from kubefort.system.paths import SNAPSHOTS
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
@@ -23,7 +24,6 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import (
     backup_coverage,
     etcd_data,

@@ -12,12 +12,12 @@ import msgspec
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.cluster import S3
+from kubefort.model.text import format_names
 from kubefort.system import files
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.operations.stored_files import proxy_variables
 from kubefort_coordinator.core.util.disk_space import require_disk_space
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.s3 import Bucket, Stored

@@ -8,6 +8,7 @@ from datetime import datetime
 from kubefort.model import fixes
 from kubefort.model.concerns import MAX_CLOCK_SKEW_S
 from kubefort.model.health import Problem, Reason
+from kubefort.model.text import format_names
 from kubefort.pki import identity
 from msgspec.structs import replace
 
@@ -16,7 +17,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 POLL_INTERVAL_S = 15.0
 CONTROLLER_MANAGER = "kube-controller-manager"

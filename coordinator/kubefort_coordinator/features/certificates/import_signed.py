@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput
 from kubefort.model.operation import ImportArguments
+from kubefort.model.text import format_names
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 
@@ -15,7 +16,6 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.state.records.documents import CSRRecord
-from kubefort_coordinator.core.util.text import format_names
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import Problem, Reason
 from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import clocks, host_health
@@ -33,7 +34,6 @@ from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord, Rotation
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.certificates.old_keys import DropOldCAs, ReencryptSecrets
 from kubefort_coordinator.features.certificates.rotate_workloads import (
     AwaitTokens,

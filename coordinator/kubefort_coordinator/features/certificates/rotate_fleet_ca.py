@@ -15,6 +15,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.operation import RotateFleetCAArguments
+from kubefort.model.text import format_names
 from kubefort.pki import fleet_ca
 
 from kubefort_coordinator.core.checks import clocks
@@ -190,14 +191,10 @@ def _offline(coordinator: Coordinator, names: list[str]) -> list[str]:
     return [name for name in names if not coordinator.sessions.session(name).connections]
 
 
-def _listed(names: list[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
-
-
 def _wait(coordinator: Coordinator, names: list[str], what: str) -> Wait:
     gone = [name for name in names if coordinator.sessions.disconnected_for(name) > 15.0]  # agents reconnect to switch
-    advice = f" (not connected: {_listed(gone)}; to continue without a host, run `kfctl node revoke HOST`)"
-    return Wait(f"{_listed(names)} {what}{advice if gone else ''}")
+    advice = f" (not connected: {format_names(gone, _NAMED)}; to continue without a host, run `kfctl node revoke HOST`)"
+    return Wait(f"{format_names(names, _NAMED)} {what}{advice if gone else ''}")
 
 
 def phases(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -210,7 +207,7 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
     found, step = [], coordinator.records.fleet_ca().step
     needed = _with_old_keys(coordinator) if step == "use" else [host.name for host in _hosts(coordinator)]
     if offline := _offline(coordinator, needed):
-        found.append(f"the rotation waits for hosts that are not connected: {_listed(offline)}")
+        found.append(f"the rotation waits for hosts that are not connected: {format_names(offline, _NAMED)}")
     if not step:
         root = f"; that of {ROOT} is in every backup" if coordinator.records.operator(ROOT) else ""
         found.append(f"a stolen operator or host key can renew itself during the rotation, so revoke it first{root}")
@@ -223,9 +220,8 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
         )
         now = coordinator.clock()
         if tokens := [each.id for each in coordinator.records.tokens() if each.uses_left > 0 and each.expires > now]:
-            found.append(
-                f"these join tokens are deleted, because their join commands pin the old CA: {_listed(tokens)}"
-            )
+            ids = format_names(tokens, _NAMED)
+            found.append(f"these join tokens are deleted, because their join commands pin the old CA: {ids}")
         found.append("hosts do not trust a coordinator restored from an earlier backup; take a new backup afterwards")
     return tuple(found)
 

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.model.document import Object
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import clocks
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.certificates.old_keys import patch_secret
 
 MAX_CONCURRENT = 5

@@ -11,6 +11,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ComponentUpgradeArguments, DrainSettings, UpgradeArguments
 from kubefort.model.reasons import PACKAGE_INSTALL_FAILED
 from kubefort.model.runtimes import unmet_requirement, version_of
+from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 from msgspec.structs import replace
 
@@ -33,7 +34,6 @@ from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups.phases import SaveSnapshot, replication_phases
 from kubefort_coordinator.features.backups.retention import BEFORE_UPGRADE
 from kubefort_coordinator.features.reconfigure import restart

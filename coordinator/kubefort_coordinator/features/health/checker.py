@@ -15,11 +15,11 @@ from kubefort.model import fixes, fleet, health
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import ClusterHealth, HostHealth, Problem, Reason
 from kubefort.model.status import Check
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.background import Latest
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.health import cluster, hosts
 from kubefort_coordinator.features.health.hosts import Timeouts
 

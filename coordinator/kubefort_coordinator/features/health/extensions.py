@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 from kubefort.model import fixes
 from kubefort.model.document import Object
+from kubefort.model.fixes import argument
 from kubefort.model.health import Problem, Reason
 from kubefort.model.text import one_line
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.util.text import argument
 
 MAX_SERVICES = 50
 _WEBHOOKS = ("ValidatingWebhookConfiguration", "MutatingWebhookConfiguration")

@@ -15,12 +15,11 @@ from kubefort.model import fixes, health
 from kubefort.model.fixes import Fixes
 from kubefort.model.health import HostHealth, Problem, Reason
 from kubefort.model.status import Check
-from kubefort.model.text import one_line
+from kubefort.model.text import format_names, one_line
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.core.util.text import format_names
 
 SILENT_ERROR_S = 10.0
 """An agent that has not even acknowledged a check for this long is not just slow. Its stream ends after 15 s."""

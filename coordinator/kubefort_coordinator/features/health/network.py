@@ -10,12 +10,12 @@ from kubefort.model import fixes
 from kubefort.model.cluster import Cluster
 from kubefort.model.document import Object
 from kubefort.model.health import Problem, Reason
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks.pod_subnets import NO_POD_CIDR, capacities
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.util.fan_out import in_turns
-from kubefort_coordinator.core.util.text import format_names
 
 ENFORCERS = (
     *("calico-node", "cilium-agent", "kube-router", "kube-network-policies"),

@@ -8,13 +8,12 @@ from itertools import islice
 
 from kubefort.model import fixes
 from kubefort.model.document import Object
-from kubefort.model.fixes import Fix, Fixes
+from kubefort.model.fixes import Fix, Fixes, argument
 from kubefort.model.health import ALLOW_WORKLOADS, Problem, Reason
-from kubefort.model.text import one_line
+from kubefort.model.text import format_names, one_line
 
 from kubefort_coordinator.core.clients.kubernetes.client import MANY, SAMPLES, KubernetesClient, lacks_plugin, readiness
 from kubefort_coordinator.core.clients.kubernetes.node_labels import is_role_taint
-from kubefort_coordinator.core.util.text import argument, format_names
 from kubefort_coordinator.features.health.network import plugin_missing
 
 _CORDONED = "node.kubernetes.io/unschedulable"

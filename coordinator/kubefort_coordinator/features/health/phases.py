@@ -14,11 +14,11 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model import health
 from kubefort.model.cluster import Cluster
 from kubefort.model.health import ADDONS_CHECK, Problem, Reason
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.client import lacks_plugin
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons.readiness import COREDNS
 from kubefort_coordinator.features.health import cluster, hosts
 from kubefort_coordinator.features.health.connectivity import check, findings

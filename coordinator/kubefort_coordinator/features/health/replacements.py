@@ -7,12 +7,13 @@ import asyncio
 from kubefort.errors import KubefortError
 from kubefort.model import fixes
 from kubefort.model.document import Object
+from kubefort.model.fixes import argument
 from kubefort.model.health import Problem, Reason
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE, full_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
-from kubefort_coordinator.core.util.text import argument, format_names
 from kubefort_coordinator.features.health.cluster import ready_client
 from kubefort_coordinator.features.health.network import unchecked
 from kubefort_coordinator.features.nodes import admission

@@ -12,6 +12,7 @@ from functools import partial
 from math import inf
 
 from kubefort.errors import KubefortError
+from kubefort.model.text import format_names
 from kubefort.system import log
 from kubefort.system.reachability import is_reachable
 
@@ -21,7 +22,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.host_failure import endpoints, witnesses
 
 LOG = log.get("dead-hosts")

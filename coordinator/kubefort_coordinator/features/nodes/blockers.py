@@ -9,6 +9,7 @@ from contextlib import suppress
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
+from kubefort.model.text import first_lines, format_names
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
@@ -19,7 +20,6 @@ from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.phases.cordon import is_only_node
 from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
-from kubefort_coordinator.core.util.text import first_lines, format_names
 from kubefort_coordinator.features.nodes import admission
 
 FEW_HOSTS, MAX_PODS, PLAN_S = 20, 10_000, 20.0

@@ -9,8 +9,7 @@ from typing import Literal
 from kubefort.model.health import Life
 from kubefort.model.power import PowerReading
 from kubefort.model.power_refusal import Refusal
-
-from kubefort_coordinator.core.util.text import format_names
+from kubefort.model.text import format_names
 
 Action = Literal["fence", "fence-and-hold", "power-on", "hold", "cycle"]
 """Only "fence" powers the host on afterwards. "hold" records that a host that is off stays off."""

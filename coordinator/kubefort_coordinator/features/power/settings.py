@@ -10,6 +10,7 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput
 from kubefort.model.operation import PowerSettingsArguments
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
@@ -17,7 +18,6 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.power import switch
 
 

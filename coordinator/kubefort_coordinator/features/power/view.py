@@ -13,12 +13,12 @@ from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import Absence, HostPower
 from kubefort.model.power import PowerFailure, PowerReading, PowerState
 from kubefort.model.power_record import PowerRecord
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util import background
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.power import switch
 from kubefort_coordinator.features.power.memory import PowerMemory
 

@@ -21,6 +21,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments, drain_settings, suspends_schedule
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
+from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import feature, hooks, rollout
@@ -34,7 +35,6 @@ from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pa
 from kubefort_coordinator.core.phases import cordon, drain
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
-from kubefort_coordinator.core.util.text import first_lines, format_names
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
 POWER_CYCLE_S = 120.0

@@ -15,6 +15,7 @@ from kubefort.kubeadm.run_modes import control_plane_of
 from kubefort.model.cluster import CONTROL_PLANE, RunMode
 from kubefort.model.operation import ConvertArguments, NodeChange
 from kubefort.model.removed_flags import in_version
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health, runtimes
@@ -29,7 +30,6 @@ from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 GROUPS = (("kube-apiserver", "etcd"), ("kube-controller-manager", "kube-scheduler"), (PROXY,))
 """The components that are converted together. The API server goes first: this gracefully closes connections that

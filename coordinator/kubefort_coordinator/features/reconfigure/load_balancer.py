@@ -28,6 +28,7 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
 from kubefort.model.operation import ConfigureArguments, LoadBalancerArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import BalancerKind, VipKey
+from kubefort.model.text import format_names
 from kubefort.system import tls
 from kubefort.system.retry import within
 
@@ -49,7 +50,6 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import install_phases
 from kubefort_coordinator.features.address_changes.host_addresses import split_control_plane

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model.operation import RestartArguments
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.context import Coordinator
@@ -12,7 +13,6 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.restart import Restart, now
-from kubefort_coordinator.core.util.text import format_names
 
 
 def resolve(arguments: RestartArguments, coordinator: Coordinator) -> RestartArguments:

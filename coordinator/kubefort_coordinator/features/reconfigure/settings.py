@@ -22,6 +22,7 @@ from kubefort.model import bgp, host_files
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
@@ -39,7 +40,6 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode

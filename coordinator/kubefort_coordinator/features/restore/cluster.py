@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from kubefort.errors import Refused
 from kubefort.model.restore import RestoreClusterArguments
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError
@@ -23,7 +24,6 @@ from kubefort_coordinator.core.phases.control_plane import StartControlPlane, Wa
 from kubefort_coordinator.core.phases.hosts import Preflight, PrepareHosts
 from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import charts
 from kubefort_coordinator.features.addons.phases import InstallAddon
 from kubefort_coordinator.features.backups.records import require_snapshot

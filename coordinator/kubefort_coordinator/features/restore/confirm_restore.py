@@ -8,11 +8,11 @@ from typing import ClassVar
 from kubefort.model.access import ROLES
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import ConfirmRestoreArguments
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 from kubefort_coordinator.features.service_addresses import keys
 

@@ -15,6 +15,7 @@ from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import STOP_PHASE, RestoreArguments
 from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.checks.etcd_members import peer_url
@@ -36,7 +37,6 @@ from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.phases import CopySnapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot

@@ -22,6 +22,7 @@ from kubefort.model.bundle import read_manifest
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
 from kubefort.model.restore import RestoreClusterArguments, RestorePlan, RestoreRequest, StoredState
 from kubefort.model.service_addresses import ServiceLoadBalancer, parse_range
+from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 from kubefort.system import files
 from msgspec.structs import replace
@@ -35,7 +36,6 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, Settings
 from kubefort_coordinator.core.util.disk_space import require_disk_space
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.backups import backup, backup_coverage, backup_file, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord

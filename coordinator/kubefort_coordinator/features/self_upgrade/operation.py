@@ -12,6 +12,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SelfUpgradeArguments
 from kubefort.model.spec import SelfUpgradeSpec
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
@@ -20,7 +21,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Outcome, Phase, wait_for_all
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.replication.store import alone
 from kubefort_coordinator.features.replication.store_phases import LeaveEtcd

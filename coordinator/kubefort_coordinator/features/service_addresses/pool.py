@@ -14,6 +14,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.service_addresses import POOL_ANNOTATION, parse_range, pool_of
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import preflight
@@ -22,7 +23,6 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 

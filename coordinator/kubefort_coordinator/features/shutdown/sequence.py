@@ -17,7 +17,7 @@ from kubefort.errors import KubefortError, describe_bug
 from kubefort.model.cluster_shutdown import Countdown, Step, has_reached
 from kubefort.model.operation import OperationState
 from kubefort.model.status import ShutdownStatus
-from kubefort.model.text import printable_lines
+from kubefort.model.text import first_lines, format_names, printable_lines
 from kubefort.system import log
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.util.text import first_lines, format_names
 from kubefort_coordinator.features.backups import retention, snapshots
 
 LOG = log.get("shutdown")

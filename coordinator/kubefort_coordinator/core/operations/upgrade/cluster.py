@@ -16,6 +16,7 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import UpgradeArguments
 from kubefort.model.removed_flags import in_version, unknown
 from kubefort.model.spec import minor_of
+from kubefort.model.text import first_lines, format_names
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core import feature, hooks, rollout
@@ -50,7 +51,6 @@ from kubefort_coordinator.core.phases.hosts import PreflightMembers
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.documents import OperationRecord, UpgradeRecord
-from kubefort_coordinator.core.util.text import first_lines, format_names
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:

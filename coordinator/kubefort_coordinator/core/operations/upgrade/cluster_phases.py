@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.checks.etcd_members import list_members
@@ -25,7 +26,6 @@ from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import requi
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.core.util.text import format_names
 
 SNAPSHOT_COUNT = 10_000
 AT_ONCE = 32

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 
 from kubefort import findings
 from kubefort.errors import KubefortError
+from kubefort.model.text import first_lines, format_names
 from kubefort.model.versions import Version, parse
 
 from kubefort_coordinator.core.checks import host_health, preflight
 from kubefort_coordinator.core.clients.kubernetes import metrics
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.core.util.text import first_lines, format_names
 
 ANSWER_S = 30.0
 """Seconds after which a dry run goes on without the hosts, or the checks, that have not answered."""

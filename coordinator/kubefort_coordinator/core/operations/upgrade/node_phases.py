@@ -13,6 +13,7 @@ from kubefort import findings
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings
 from kubefort.model.removed_flags import in_version
+from kubefort.model.text import format_names
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.checks import host_health, preflight, unchecked
@@ -29,7 +30,6 @@ from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord, NodeUpgradeState
-from kubefort_coordinator.core.util.text import format_names
 
 RETURN_TIMEOUT_S = 120.0
 """How long a worker that missed the first checks may be disconnected before its step pauses the upgrade."""

@@ -18,6 +18,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, UpgradeArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import minor_of
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
@@ -41,7 +42,6 @@ from kubefort_coordinator.core.phases.drain import drain_host
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord, NodeUpgradeState, UpgradeRecord
-from kubefort_coordinator.core.util.text import format_names
 
 
 def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase, ...]:

@@ -13,6 +13,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.spec import Artifact, SmokeTestSpec
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.context import Coordinator
@@ -21,7 +22,6 @@ from kubefort_coordinator.core.desired.render import artifacts_for
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase, Withdrawn, wait_for_all
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.util.text import format_names
 
 CHECK = "SmokeTest"
 """The name that skips the smoke test in --ignore-preflight-errors. "all" does not: hosts keep it from their join."""

@@ -8,11 +8,10 @@ from kubefort.model import fixes
 from kubefort.model.connectivity import Step
 from kubefort.model.fixes import Fixes
 from kubefort.model.health import Problem, Reason
-from kubefort.model.text import duration
+from kubefort.model.text import duration, format_names
 
 from kubefort_coordinator.core.agents.connectivity_results import Fault, Result
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.util.text import format_names
 
 RECENT_S = 30.0
 """An older result says how old it is."""

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from kubefort.model.connectivity import Step
 from kubefort.model.operation import GateSettings
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.agents.connectivity_results import Result
@@ -15,7 +16,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.health.connectivity import check, findings
 
 REUSE_S = 60.0
