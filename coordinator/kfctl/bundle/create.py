@@ -35,7 +35,7 @@ from kubefort.system.process import run
 from kfctl.bundle import addons
 from kfctl.bundle.download import download, text
 from kfctl.bundle.registry import HUB, Reference, Registry
-from kfctl.bundle.verify import digest, verify
+from kfctl.bundle.verify import verify
 from kfctl.cli.source_options import Sources
 
 KUBERNETES = (
@@ -379,4 +379,5 @@ class _Bundle:
             raise InvalidInput(f"{url} does not contain {', '.join(sorted({*names} - found)) or 'any executable'}")
 
     def _artifact(self, kind: Kind, name: str, path: Path, ref: str = "", version: str = "") -> BundleArtifact:
-        return BundleArtifact(kind, name, str(path.relative_to(self.directory)), *digest(path), ref, version)
+        relative = str(path.relative_to(self.directory))
+        return BundleArtifact(kind, name, relative, files.sha256(path), path.stat().st_size, ref, version)

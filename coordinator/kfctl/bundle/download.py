@@ -18,10 +18,9 @@ from typing import Any, TypeVar
 import requests.utils
 import urllib3
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.system import tls
+from kubefort.system import files, tls
 
 from kfctl.bundle.redirects import Redirects
-from kfctl.bundle.verify import digest
 
 T = TypeVar("T")
 
@@ -162,13 +161,13 @@ def download(
     """
     if not re.fullmatch("[0-9a-f]{64}", sha256):
         raise InvalidInput(f"no SHA-256 checksum is known for {url}")
-    if target.is_file() and digest(target)[0] == sha256:
+    if target.is_file() and files.sha256(target) == sha256:
         return
     target.parent.mkdir(parents=True, exist_ok=True)
     part = target.with_name(f".{target.name}.part")
     for _ in range(2 if part.exists() else 1):  # what an earlier run left may be damaged, or of another version
         retrying(lambda: _append(url, part, authorizations, limit), lambda: _size(part))
-        found = digest(part)[0]
+        found = files.sha256(part)
         if found == sha256:
             os.replace(part, target)
             return

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,16 +12,6 @@ from kubefort.model.bundle import MANIFEST, Bundle, Manifest, read_bundle
 from kubefort.model.release import SUMS, read_release
 from kubefort.system import untrusted_files
 from kubefort.system.signatures import SignedFile
-
-
-def digest(path: Path) -> tuple[str, int]:
-    """Return the SHA-256 checksum (hexadecimal) and the size in bytes of a file."""
-    hashed, count = hashlib.sha256(), 0
-    with path.open("rb") as stream:
-        while chunk := stream.read(1 << 20):
-            hashed.update(chunk)
-            count += len(chunk)
-    return hashed.hexdigest(), count
 
 
 def verify(directory: Path, keys: Sequence[str] = ()) -> Manifest:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kubefort.model.health import BUSY_GRACE_S
+from kubefort.system.files import text_or_empty
 
 from kubefort_agent.system import processes
 
@@ -39,10 +40,8 @@ class GracePeriods:
         return loaded or max(map(self._pressure, ("io", "memory"))) > BUSY_PRESSURE
 
     def _pressure(self, resource: str) -> float:
-        try:
-            found = re.search(r"full avg10=([\d.]+)", (self._root / "proc/pressure" / resource).read_text())
-        except OSError:  # the kernel does not measure it
-            return 0.0
+        text = text_or_empty(self._root / "proc/pressure" / resource)  # empty if the kernel does not measure it
+        found = re.search(r"full avg10=([\d.]+)", text)
         return float(found[1]) if found else 0.0
 
     def has_failed(self, subject: str) -> bool:

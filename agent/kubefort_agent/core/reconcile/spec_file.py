@@ -46,10 +46,7 @@ class SpecFile:
     def was_reached(self, spec: NodeSpec) -> bool:
         """Return whether this host has ever been in sync with exactly this spec, even before an agent restart."""
         if self._reached is None or self._reached[0] is not spec:
-            try:
-                found = self._mark.read_text(errors="replace")
-            except FileNotFoundError:
-                found = ""
+            found = files.text_or_empty(self._mark, FileNotFoundError)
             self._reached = (spec, found == _digest(spec))
         return self._reached[1]
 

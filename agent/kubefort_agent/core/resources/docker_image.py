@@ -40,10 +40,7 @@ class DockerImage(Resource):
     async def _check(self, host: Host) -> tuple[str, ...]:
         if not await docker.has_image(self.artifact.ref):
             return (f"docker image {self.artifact.ref}: is missing",)
-        try:
-            loaded = host.path(self.record).read_text()
-        except FileNotFoundError:
-            loaded = ""
+        loaded = files.text_or_empty(host.path(self.record), FileNotFoundError)
         return () if loaded == self.artifact.sha256 else (f"{self.key}: was not loaded from the bundle",)
 
     async def apply(self, host: Host) -> None:
