@@ -13,9 +13,9 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
-from kubefort.config.validation import address as parse_address
 from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.kubeadm.addresses import parse_address
 from kubefort.model.status import Facts
 from kubefort.system import own_addresses, paths
 from kubefort.system.files import text_or_empty

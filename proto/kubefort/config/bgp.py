@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from collections.abc import Iterable, Iterator
 
 from kubefort.config.problem import Problem
+from kubefort.kubeadm.addresses import parse_address
 from kubefort.model.bgp import Bgp, BgpPeer, peers_of
 from kubefort.model.cluster import CONTROL_PLANE, Cluster, HostEntry
 
@@ -88,9 +88,8 @@ def _peer(path: str, peer: BgpPeer) -> Iterator[Problem]:
 
 
 def _is_router(text: str) -> bool:
-    try:
-        found = ipaddress.ip_address(text)
-    except ValueError:
+    found = parse_address(text)
+    if found is None:
         return False
     needs_zone = found.version == 6 and found.is_link_local
     special = found.is_unspecified or found.is_loopback or found.is_multicast or needs_zone

@@ -7,7 +7,6 @@ component's binary, if there is one, has the last word on a name that the table 
 from __future__ import annotations
 
 import difflib
-import ipaddress
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from kubefort.config.known_flags import NEWEST, TABLE
 from kubefort.config.problem import Problem
 from kubefort.config.strict_yaml import child
 from kubefort.config.unlisted_flags import HIDDEN, NEWER
+from kubefort.kubeadm.addresses import parse_address
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.cluster import Cluster, ComponentSettings, arguments, flag_values
@@ -97,11 +97,8 @@ def _expected(flag: str, kind: str, value: str) -> str:
     if flag == "feature-gates":
         valid = all(re.fullmatch(rf"[\w:-]+ *= *({_BOOLEAN})", item) for item in items(value))
         return "" if valid else "a list such as First=true,Second=false"
-    if kind == "ip" and value:
-        try:
-            ipaddress.ip_address(value)
-        except ValueError:
-            return "an IP address"
+    if kind == "ip" and value and parse_address(value) is None:
+        return "an IP address"
     pattern, expected = _VALUES.get(kind, ("(?s).*", ""))
     return "" if re.fullmatch(pattern, value) else expected
 

@@ -5,7 +5,6 @@ The rules are those of pkg/kubelet/apis/config/validation and pkg/proxy/apis/con
 
 from __future__ import annotations
 
-import ipaddress
 import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,7 +13,7 @@ from typing import Any
 from kubefort.config import config_fields
 from kubefort.config.config_fields import Finding
 from kubefort.kubeadm import kubelet
-from kubefort.kubeadm.addresses import pod_addresses
+from kubefort.kubeadm.addresses import parse_address, pod_addresses
 from kubefort.kubeadm.documents import merged, seconds
 from kubefort.kubeadm.flags import items
 from kubefort.kubeadm.names import PORTS, PROXY
@@ -198,7 +197,7 @@ def _values(found: Mapping[str, Any], minor: int) -> Iterator[Finding]:
     for field in ("address", "healthzBindAddress", "clusterDNS"):
         given = found.get(field) or []
         for text in [given] if isinstance(given, str) else given:
-            if not _is_address(text):
+            if not parse_address(text):
                 yield Finding(field, f'"{text}" is not an IP address')
     for field in kubelet.FILE_FIELDS:
         if (file := found.get(field)) and not file.startswith("/"):
@@ -274,7 +273,7 @@ def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) ->
     ):
         if found.get(field, value) not in (value, f"{value}/"):
             yield Finding(field, f"cannot be set: {reason}")
-    if _is_address(bound := found.get("address") or "") and ipaddress.ip_address(bound).is_loopback:
+    if (bound := parse_address(found.get("address") or "")) and bound.is_loopback:
         yield Finding("address", "the API servers could not connect; use 0.0.0.0, :: or the host's address")
     if _get(found, path := "authentication.x509.clientCAFile") != _get(defaults, path):
         message = f"Kubefort rotates only {_get(defaults, path)}; this file must always have the cluster CA"
@@ -294,14 +293,6 @@ def _required(cluster: Cluster, found: Mapping[str, Any], *, on_worker: bool) ->
         yield Finding("cpuManagerPolicy", "static requires a CPU reservation, such as systemReserved.cpu")
     if found.get("tlsCertFile") and cluster.kubelet_serving_certificates == "verified":
         yield Finding("tlsCertFile", "the API server accepts it only if the cluster CA has signed it", "warning")
-
-
-def _is_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _proxy(cluster: Cluster) -> Iterator[Finding]:
@@ -331,13 +322,13 @@ def _proxy(cluster: Cluster) -> Iterator[Finding]:
         text = found.get(field) or "::"
         address, _, port = text.rpartition(":")
         with_port = field != "bindAddress" and is_number(port) and 0 < int(port) < 65536
-        if not (_is_address(text) or (with_port and _is_address(address.strip("[]")))):
+        if not (parse_address(text) or (with_port and parse_address(address.strip("[]")))):
             yield Finding(field, f'"{text}" is not an IP address' + ("" if field == "bindAddress" else " and port"))
     subnets = {"clusterCIDR": found.get("clusterCIDR", "").split(","), "ipvs": _get(found, "ipvs.excludeCIDRs")}
     subnets["nodePortAddresses"] = [each for each in found.get("nodePortAddresses", ()) if each != "primary"]
     for field, texts in subnets.items():
         for address, _, prefix in (each.partition("/") for each in texts or () if each):
-            if not (_is_address(address) and is_number(prefix)):
+            if not (parse_address(address) and is_number(prefix)):
                 yield Finding(field, f'"{address}" must be a subnet in CIDR notation')
     for section in ("iptables", "ipvs", "nftables"):
         shortest, period = (seconds(_get(found, f"{section}.{each}")) for each in ("minSyncPeriod", "syncPeriod"))

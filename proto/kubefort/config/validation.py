@@ -19,6 +19,7 @@ from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import Problem as Problem
 from kubefort.config.problem import Severity
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import parse_address
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
 from kubefort.kubeadm.ports import RESERVED_PORTS
 from kubefort.kubeadm.proxy import needs_strict_arp
@@ -39,6 +40,7 @@ from kubefort.model.service_addresses import (
     DEFAULT_POOL,
     MAX_POOL,
     MAX_POOLS,
+    Address,
     AddressRange,
     ServiceLoadBalancer,
     parse_range,
@@ -63,7 +65,6 @@ _SPECIAL_RANGES = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", 
 _RANGE_EXAMPLES = "10.0.0.200-10.0.0.220, 10.0.0.192/28 or 10.0.0.200"
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 _LABEL_NAME = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
@@ -97,14 +98,6 @@ def check_host_name(text: str) -> str:
             f"run `hostnamectl set-hostname {suggest_host_name(text)}`, then re-run the command",
         )
     return text
-
-
-def address(text: str) -> Address | None:
-    """Parse an IP address. Return None if `text` is not one."""
-    try:
-        return ipaddress.ip_address(text)
-    except ValueError:
-        return None
 
 
 def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = False) -> list[Problem]:
@@ -196,7 +189,7 @@ def _endpoint(endpoint: str) -> Iterator[Problem]:
         return
     host, colon, port = endpoint.rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    literal = address(bare)
+    literal = parse_address(bare)
     if not colon or not is_number(port) or not 0 < int(port) < 65536:
         yield Problem(
             "endpoint", f'"{endpoint}" must be host:port, for example {endpoint.strip(":") or "api.example"}:6443'
@@ -273,13 +266,13 @@ def _load_balancer(cluster: Cluster) -> Iterator[Problem]:
 
 
 def _vip(vip: VirtualIP, hosts: Sequence[HostEntry]) -> Iterator[Problem]:
-    parsed = address(vip.address)
+    parsed = parse_address(vip.address)
     if parsed is None:
         yield Problem("vip.address", f'"{vip.address}" is not an IP address')
     elif not _usable(parsed):
         yield Problem("vip.address", f"{vip.address} is not a usable unicast address")
     for host in hosts:
-        if parsed is not None and address(host.address) == parsed:
+        if parsed is not None and parse_address(host.address) == parsed:
             yield Problem("vip.address", f"{vip.address} is the address of host {host.name}; choose an unused address")
     if not 1 <= vip.vrid <= 255:
         yield Problem("vip.vrid", f"{vip.vrid} must be between 1 and 255")
@@ -491,7 +484,7 @@ def _outside(
     named += [("endpoint", host.strip("[]"))]
     named += [(f"hosts[{number}].address", each.address) for number, each in enumerate(hosts)]
     for path, text in named:
-        parsed = address(text)
+        parsed = parse_address(text)
         for other, network in networks.items():
             if parsed is not None and parsed in network:
                 yield Problem(path, f"{text} is inside {other} ({network}); {advice}", severity)
@@ -508,7 +501,7 @@ def _pod_network(cluster: Cluster) -> Iterator[Problem]:
 
 def _sans(path: str, sans: Sequence[str]) -> Iterator[Problem]:
     for number, san in enumerate(sans):
-        if address(san) is None and not is_name(san.removeprefix("*.")):
+        if parse_address(san) is None and not is_name(san.removeprefix("*.")):
             yield Problem(f"{path}[{number}]", f'"{san}" is neither an IP address nor a DNS name')
 
 
@@ -535,7 +528,7 @@ def _hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
         if not is_host_name(host.name):
             expected = f"expected {HOST_NAME}, for example {suggest_host_name(host.name)}"
             yield Problem(f"{path}.name", f'"{host.name}" is not a valid node name ({expected})')
-        parsed = address(host.address)
+        parsed = parse_address(host.address)
         if host.address and (parsed is None or not _usable(parsed)):
             yield Problem(f"{path}.address", f'"{host.address}" is not an address that other hosts can reach')
         yield from check_labels_and_taints(path, host.labels, host.taints)
@@ -564,7 +557,7 @@ def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequen
 def _across_hosts(hosts: Sequence[HostEntry]) -> Iterator[Problem]:
     first: dict[str, int] = {}
     for number, host in enumerate(hosts):
-        parsed = address(host.address)
+        parsed = parse_address(host.address)
         for key, value in (("name", host.name.lower()), ("address", str(parsed) if parsed else "")):
             earlier = first.setdefault(f"{key} {value}", number) if value else number
             if earlier != number:

@@ -8,12 +8,20 @@ from collections.abc import Iterable
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCERS, PORTS
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
-from kubefort.model.service_addresses import in_pool
+from kubefort.model.service_addresses import Address, in_pool
 from kubefort.model.spec import Node
 
 (API_PORT,) = PORTS["kube-apiserver"]
 LOOPBACK = "127.0.0.1"
 """The address of a worker's local load balancer, and of the API server on a control-plane host."""
+
+
+def parse_address(text: str) -> Address | None:
+    """Parse an IP address. Return None if `text` is not one."""
+    try:
+        return ipaddress.ip_address(text)
+    except ValueError:
+        return None
 
 
 def service_address(cluster: Cluster, index: int) -> str:
@@ -125,8 +133,7 @@ def canonical(name: str) -> str:
     """Return the one spelling of a DNS name or IP address, so that those that TLS clients treat as equal are equal."""
     if ":" not in name and "%" not in name:  # an IPv4 address has only one spelling
         return name.lower().removesuffix(".")
-    try:
-        address = ipaddress.ip_address(name.partition("%")[0])
-    except ValueError:
+    address = parse_address(name.partition("%")[0])
+    if address is None:
         return name.lower().removesuffix(".")
     return str(getattr(address, "ipv4_mapped", None) or address)

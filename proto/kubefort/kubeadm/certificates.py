@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from kubefort.kubeadm.addresses import LOOPBACK, canonical, endpoint, service_address, split_endpoint
+from kubefort.kubeadm.addresses import LOOPBACK, canonical, endpoint, parse_address, service_address, split_endpoint
 from kubefort.kubeadm.kubelet import gets_serving_certificate
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
@@ -111,9 +111,8 @@ def _is_taken(cluster: Cluster, peers: tuple[Node, ...], name: str) -> bool:
     public = (split_endpoint(cluster.endpoint)[0], cluster.vip.address.partition("/")[0] if cluster.vip else "")
     planes = (peer.address for peer in peers if peer.role == CONTROL_PLANE)
     taken = {*map(canonical, (*public, *planes, *cluster.cert_sans)), "kubernetes", "kubernetes.default", "localhost"}
-    try:
-        address = ipaddress.ip_address(name)
-    except ValueError:
+    address = parse_address(name)
+    if address is None:
         service = name.endswith((".svc", f".svc.{cluster.domain}"))
         return service or name in taken or f"*.{name.partition('.')[2]}" in taken
     service = any(address in ipaddress.ip_network(subnet) for subnet in cluster.service_subnets)

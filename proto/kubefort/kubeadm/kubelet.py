@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kubefort.kubeadm import hardening
-from kubefort.kubeadm.addresses import canonical, dns_address, host_port, pod_addresses
+from kubefort.kubeadm.addresses import canonical, dns_address, host_port, parse_address, pod_addresses
 from kubefort.kubeadm.documents import combined, merged, seconds
 from kubefort.model.cluster import Cluster, FlagValue, HostKubelet, NodeCidrMaskSize, flag_values
 from kubefort.model.text import is_number
@@ -200,9 +200,8 @@ def dns_servers(cluster: Cluster) -> tuple[str, str]:
     The first address in `clusterDNS` is a Service if it is in a service subnet, and otherwise a cache.
     """
     given = chosen(cluster).get("clusterDNS")
-    try:
-        address = ipaddress.ip_address(str(given[0]).strip() if isinstance(given, list) and given else "")
-    except ValueError:
+    address = parse_address(str(given[0]).strip() if isinstance(given, list) and given else "")
+    if address is None:
         return dns_address(cluster), ""
     if any(address in ipaddress.ip_network(subnet) for subnet in cluster.service_subnets):
         return str(address), ""

@@ -6,6 +6,7 @@ import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.kubeadm.addresses import parse_address
 from kubefort.system import files
 from kubefort.system.paths import CONFIG
 
@@ -85,9 +86,8 @@ class PodResolvConf(Resource):
 
     def _is_usable(self, server: str) -> bool:
         """In a pod, a loopback or unspecified address is the pod itself, and the host's links do not exist."""
-        try:
-            address = ipaddress.ip_address(server)
-        except ValueError:
+        address = parse_address(server)
+        if address is None:
             return False
         if isinstance(address, ipaddress.IPv6Address):
             if address.is_link_local or address.scope_id:  # IPv4 link-local is routed: clouds serve DNS there

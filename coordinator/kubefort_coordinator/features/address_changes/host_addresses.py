@@ -16,7 +16,7 @@ from itertools import chain
 
 from kubefort.config import validation
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, split_endpoint
+from kubefort.kubeadm.addresses import canonical, host_port, is_host_address, network_of, parse_address, split_endpoint
 from kubefort.model.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, Cluster, HostEntry
 from kubefort.model.removed_flags import in_version
 from msgspec.structs import replace
@@ -42,7 +42,7 @@ def gained(coordinator: Coordinator, host: HostRecord) -> list[str]:
 
 def connects_locally(coordinator: Coordinator, name: str) -> bool:
     """Return whether a host's agent is connected through the loopback interface, and so is on the same host."""
-    source = validation.address(coordinator.sessions.session(name).source)
+    source = parse_address(coordinator.sessions.session(name).source)
     return source is not None and source.is_loopback
 
 
@@ -66,7 +66,7 @@ def evident(coordinator: Coordinator, host: HostRecord) -> str:
 def at(coordinator: Coordinator, host: HostRecord, address: str) -> HostRecord:
     """Return the host's record with another address. Raises InvalidInput or Refused unless the host can use it."""
     cluster, facts = coordinator.records.require_cluster().cluster, coordinator.sessions.facts_of(host.name)
-    if validation.address(address) is None or "%" in address:
+    if parse_address(address) is None or "%" in address:
         raise InvalidInput(f'"{address}" is not an IP address', "pass an address without a prefix length")
     if facts is None:
         raise Refused(
@@ -180,7 +180,7 @@ def _unreachable(coordinator: Coordinator, moved: Sequence[HostRecord], cluster:
         )
         source = coordinator.sessions.session(host.name).source
         known = chain((old.address, source), (address for each in others if each for address in each.addresses))
-        if not any(validation.address(each) and network_of(each, [subnet]) for each in known):
+        if not any(parse_address(each) and network_of(each, [subnet]) for each in known):
             yield (
                 f"no other host is on the subnet of {host.address}, and the agent on {host.name} does not connect from "
                 "there; route to the other hosts through that subnet, and restart kubefort-agent"

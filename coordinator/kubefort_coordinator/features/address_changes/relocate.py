@@ -9,9 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.config import validation
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.kubeadm.addresses import canonical, host_port, network_of, public_port, split_endpoint
+from kubefort.kubeadm.addresses import canonical, host_port, network_of, parse_address, public_port, split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import RelocateArguments
 from kubefort.model.service_addresses import parse_range
@@ -70,7 +69,7 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
             raise InvalidInput("cannot set --service-addresses: the cluster has no serviceLoadBalancer", hint)
         cluster = replace(cluster, service_load_balancer=pool.with_layer2(arguments.service_addresses))
     if arguments.endpoint:
-        has_port = validation.address(arguments.endpoint) is None and ":" in arguments.endpoint
+        has_port = parse_address(arguments.endpoint) is None and ":" in arguments.endpoint
         endpoint = arguments.endpoint if has_port else host_port(arguments.endpoint, public_port(cluster))
         cluster = replace(cluster, endpoint=endpoint)
     return cluster
@@ -195,7 +194,7 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
 def check(arguments: RelocateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused for what is already known not to work."""
     coordinator.records.require_bootstrapped_cluster()
-    if validation.address(arguments.address) is None:
+    if parse_address(arguments.address) is None:
         raise InvalidInput(f'"{arguments.address}" is not an IP address')
     for name in (*arguments.skipped, *arguments.addresses):
         coordinator.records.require_host(name)
@@ -224,7 +223,7 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
     name = split_endpoint(plan.cluster.endpoint)[0]
     if plan.cluster.endpoint != old.endpoint:
         found.append(f"the endpoint becomes {plan.cluster.endpoint}: kubeconfigs on other machines need the new server")
-    if validation.address(name) is None or old.load_balancer == "external":
+    if parse_address(name) is None or old.load_balancer == "external":
         found.append(f"make sure that {name} leads to the new addresses")
     facts = filter(None, (coordinator.sessions.facts_of(host.name) for host in plan.moved))
     networks, pool = {network for each in facts for network in each.networks}, plan.cluster.service_load_balancer
