@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 from kubefort.model import reasons
-from kubefort.model.status import Facts, NodeStatus
+from kubefort.model.status import Condition, Facts, NodeStatus
 from kubefort.model.text import quoted
 
 from kubefort_coordinator.core.agents.pacing import DEFAULT_PING_S, Pace
@@ -156,6 +156,16 @@ class AgentSessions:
         (self.troubled.discard if status.healthy else self.troubled.add)(host)
         if differs:
             self._notify(host)
+
+    def status_of(self, host: str) -> NodeStatus | None:
+        """Return the last status of a host, or None if its agent is not connected or has not reported."""
+        session = self.session(host)
+        return session.status if session.connections else None
+
+    def condition_of(self, host: str, component: str) -> Condition | None:
+        """Return the condition of a component, or None unless a connected agent has reported it."""
+        status = self.status_of(host)
+        return status.condition(component) if status else None
 
     def version_of(self, host: str) -> str:
         """Return the version that a host's agent last reported, or "" if it has not reported."""

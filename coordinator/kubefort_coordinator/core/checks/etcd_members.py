@@ -45,8 +45,7 @@ async def list_members(etcd: EtcdClient, records: Records) -> tuple[Member, ...]
 
 def failure(coordinator: Coordinator, host: str, component: str = "etcd") -> Condition | None:
     """Return the condition of a component if the host's agent reports that it has failed."""
-    session = coordinator.sessions.session(host)
-    found = session.status.condition(component) if session.status and session.connections else None
+    found = coordinator.sessions.condition_of(host, component)
     return found if found and found.failed else None
 
 

@@ -24,8 +24,8 @@ def candidates(coordinator: Coordinator) -> list[HostRecord]:
 
 def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
     """Return the last status of kubefort-vip on a host; None if the host is disconnected or it does not respond."""
-    session = coordinator.sessions.session(name)
-    return status_of(session.status.vip) if session.connections > 0 and session.status is not None else None
+    status = coordinator.sessions.status_of(name)
+    return status_of(status.vip) if status else None
 
 
 def holders(coordinator: Coordinator) -> list[str]:

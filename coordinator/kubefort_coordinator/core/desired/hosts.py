@@ -38,8 +38,7 @@ class HostQueries:
 
     def are_changing(self) -> bool:
         """Return whether an operation is running, other than the join of a worker."""
-        running = (each for each in self._records.operations() if each.state.status == "running")
-        return not all(map(self.is_worker_join, running))
+        return not all(map(self.is_worker_join, self._records.running()))
 
     def are_busy(self) -> bool:
         """Return whether automatic repairs must wait. Unlike `are_changing`, ignore drains and rollouts that wait."""

@@ -96,7 +96,7 @@ class Phase(ABC):
 
     def operation_id(self, coordinator: Coordinator) -> str:
         """Return the ID of the operation that is running this phase, for a hint."""
-        running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
+        running = (each.state for each in coordinator.records.running())
         own = (self.title, "running")
         return next((each.id for each in running if any((p.title, p.status) == own for p in each.phases)), "ID")
 

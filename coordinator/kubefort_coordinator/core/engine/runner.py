@@ -91,7 +91,7 @@ class Runner:
             if resumable and not self._resume_blocker(same):
                 self._check_again(same)  # before anything is aborted
                 with self._records.transaction():
-                    for running in filter(preempts, self._running()):
+                    for running in filter(preempts, self._records.running()):
                         self.abort(running.state.id)
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
                     return self.resume(same.state.id)
@@ -226,7 +226,7 @@ class Runner:
                 seen = changed.count
                 self._collect()
                 self._give_way()
-                for record in self._running():
+                for record in self._records.running():
                     if record.state.id not in self._tasks and self._ahead(record) is None:
                         task = asyncio.create_task(self._execute(record.state.id), name=record.state.id)
                         task.add_done_callback(lambda _: changed.notify())
@@ -250,7 +250,7 @@ class Runner:
 
     def _give_way(self) -> None:
         """Move each rollout that only waits behind the repairs that wait for it. It continues as after a resume."""
-        running = self._running()
+        running = self._records.running()
         for record in [each for at, each in enumerate(running) if self._holds_up_repair(each, running[at + 1 :])]:
             if task := self._tasks.get(record.state.id):
                 task.cancel()
@@ -281,7 +281,7 @@ class Runner:
 
     def _ahead(self, record: OperationRecord) -> OperationState | None:
         """Return the operation that must finish before this one can start, if any."""
-        for other in self._running():
+        for other in self._records.running():
             if other.state.id == record.state.id:
                 return None
             if (kind := self._kinds.get(record.state.kind)) and kind.skips_queue(record, other):
@@ -295,7 +295,7 @@ class Runner:
     ) -> list[str]:
         """Return the IDs of the running operations that a new one preempts. Raises Refused if one forbids it."""
         interrupted = []
-        for running in self._running():
+        for running in self._records.running():
             same_host = bool(set(running.hosts) & set(hosts))
             what = (
                 "interrupt" if preempts(running) else self._policy(running.state.kind, kind_name, same_host=same_host)
@@ -473,9 +473,6 @@ class Runner:
         self._progress.since[id], record = since, self._records.require_operation(id)
         if record.waiting_since != since and self._coordinator.clock() - since >= JOURNALLED_WAIT_S:
             self._records.put_operation(msgspec.structs.replace(record, waiting_since=since))
-
-    def _running(self) -> list[OperationRecord]:
-        return [record for record in self._records.operations() if record.state.status == "running"]
 
     def _end(self, record: OperationRecord, **changes: object) -> None:
         kind = self._kinds.get(record.state.kind)

@@ -43,7 +43,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
 def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the host is unknown, or no cluster exists or is being bootstrapped."""
     coordinator.records.require_host(arguments.host)
-    running = [each.state.kind for each in coordinator.records.operations() if each.state.status == "running"]
+    running = [each.state.kind for each in coordinator.records.running()]
     if "bootstrap" not in running:
         coordinator.records.require_bootstrapped_cluster()
 

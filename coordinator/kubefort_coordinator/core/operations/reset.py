@@ -300,8 +300,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
 def _check_etcd(host: HostRecord, coordinator: Coordinator) -> None:
     """Refuse early, from the stored state, so that no operation is started. RemoveEtcdMember queries etcd itself."""
     rest = [each for each in coordinator.hosts.control_planes("etcd") if each.name != host.name]
-    session = coordinator.sessions.session(host.name)
-    condition = session.status.condition("etcd") if session.status and session.connections else None
+    condition = coordinator.sessions.condition_of(host.name, "etcd")
     unhealthy = condition is None or condition.failed
     if host.etcd is None or not rest or unhealthy or len(rest) > quorum(len(rest)):
         return
@@ -385,7 +384,7 @@ def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
 def ended(coordinator: Coordinator) -> None:
     """Give a host its access back if its reset has stopped early, for example because etcd would lose quorum."""
     vip.clear_preferences(coordinator)
-    running = [each for each in coordinator.records.operations() if each.state.status == "running"]
+    running = coordinator.records.running()
     for host in coordinator.records.hosts():
         if host.leaving and not any(each.state.kind == "reset" and host.name in each.hosts for each in running):
             coordinator.publisher.update_host(host.name, leaving=False)

@@ -170,9 +170,7 @@ def orphaned(coordinator: Coordinator) -> list[str]:
 def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
     if coordinator.records.is_unconfirmed():
         return []
-    busy = {
-        name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
-    }
+    busy = {name for record in coordinator.records.running() for name in record.hosts}
     return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy]
 
 

@@ -84,7 +84,7 @@ class RecordProblems(Phase):
 
 def _running_rollout(coordinator: Coordinator) -> OperationRecord:
     """Return the running operation that has the phase RecordProblems. Two rollouts never run at the same time."""
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return next(each for each in running if any(phase.name == RecordProblems.name for phase in each.state.phases))
 
 

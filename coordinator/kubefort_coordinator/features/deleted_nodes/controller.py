@@ -89,7 +89,7 @@ class DeletedNodes(Controller):
         """Remember the Nodes that exist, and put back those that are gone or were registered again."""
         coordinator, record = self._coordinator, self._coordinator.records.require_cluster()
         coordinator.memory(Background).pressured_nodes = {name for name, each in nodes.items() if each.has_pressure}
-        running = {each.state.kind for each in coordinator.records.operations() if each.state.status == "running"}
+        running = {each.state.kind for each in coordinator.records.running()}
         if record.unconfirmed or record.data_problem or running.intersection(_REPLACING_DATA):
             self._known = {}
             return

@@ -8,7 +8,6 @@ from kubefort.findings import ETCD_DATA_WATCHER, ETCD_OLD_DATA_LIMIT, WATCHER_FA
 from kubefort.model import reasons
 from kubefort.model.crash_signatures import CrashSignature, explain
 from kubefort.model.etcd_operation import STOP_PHASE, DefragmentEtcdArguments, RebuildEtcdArguments
-from kubefort.model.status import Condition
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, remove_blocker
@@ -26,7 +25,7 @@ A repair that an operator aborted or paused is never repeated."""
 
 def damage(coordinator: Coordinator, host: str) -> CrashSignature | None:
     """Return why the data of a host's member is unusable, according to its termination log; None if it is usable."""
-    condition = None if waits_for_disk(coordinator, host) else _condition(coordinator, host)
+    condition = None if waits_for_disk(coordinator, host) else coordinator.sessions.condition_of(host, "etcd")
     cause = explain("etcd", condition.log) if condition is not None and condition.failed else None
     return cause if cause is not None and cause.unusable else None
 
@@ -42,14 +41,14 @@ def waits_for_disk(coordinator: Coordinator, host: str) -> bool:
 
 def may_be_alive(coordinator: Coordinator, host: str) -> bool:
     """Return whether a connected agent reports its member as healthy or only slow, whatever one request has shown."""
-    condition = _condition(coordinator, host)
+    condition = coordinator.sessions.condition_of(host, "etcd")
     return condition is not None and not condition.failed
 
 
 def reported(coordinator: Coordinator) -> dict[str, MemberHealth]:
     """Return the health of etcd members by host, as the agents report it. A disconnected host counts as unhealthy."""
     members = [host.name for host in _hosts(coordinator) if host.etcd is not None]
-    conditions = {name: _condition(coordinator, name) for name in members}
+    conditions = {name: coordinator.sessions.condition_of(name, "etcd") for name in members}
     return {
         name: MemberHealth(index, name, started=True, healthy=condition is not None and condition.ok, learner=False)
         for index, (name, condition) in enumerate(conditions.items())
@@ -92,7 +91,9 @@ async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArgum
     This does not wait for other operations: they may be waiting for a node whose Ready status etcd cannot store.
     """
     hosts = [host.name for host in _hosts(coordinator)]
-    unhealthy = [name for name in hosts if (condition := _condition(coordinator, name)) and not condition.ok]
+    unhealthy = [
+        name for name in hosts if (condition := coordinator.sessions.condition_of(name, "etcd")) and not condition.ok
+    ]
     if not unhealthy or not _retry_due(coordinator, "defragment-etcd"):
         return None
     async with coordinator.etcd() as etcd:
@@ -122,8 +123,3 @@ def _retry_due(coordinator: Coordinator, kind: str, host: str = "") -> bool:
 
 def _hosts(coordinator: Coordinator) -> list[HostRecord]:
     return [host for host in coordinator.hosts.control_planes() if host.joined]
-
-
-def _condition(coordinator: Coordinator, host: str) -> Condition | None:
-    session = coordinator.sessions.session(host)
-    return session.status.condition("etcd") if session.status is not None and session.connections else None

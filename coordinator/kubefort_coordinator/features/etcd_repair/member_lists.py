@@ -58,7 +58,7 @@ async def check(coordinator: Coordinator) -> list[Problem]:
 
 
 def _is_changing(coordinator: Coordinator) -> bool:
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return any(each.state.kind in _CHANGE_MEMBERS and not coordinator.hosts.is_worker_join(each) for each in running)
 
 

@@ -90,7 +90,7 @@ class MissingHosts(Controller):
                 del known[name]
         if not absent:
             return False, []
-        running = (each for each in coordinator.records.operations() if each.state.status == "running")
+        running = coordinator.records.running()
         switching = {name for each in running if each.state.kind in (POWER, FENCE) for name in each.hosts}
         for name in filter(coordinator.sessions.is_overdue, absent):
             absence, watch = evidence.absence_of(coordinator, name), self._watches.get(name)

@@ -33,7 +33,7 @@ IN_FLIGHT_S = 2.0
 
 def operation_on(coordinator: Coordinator, name: str) -> OperationRecord | None:
     """Return the running operation that switches or fences this host. There is at most one."""
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return next((each for each in running if each.state.kind in (POWER, FENCE) and name in each.hosts), None)
 
 

@@ -158,8 +158,7 @@ class _Stuck(KubefortError):
 
 def _status(coordinator: Coordinator, name: str) -> NodeStatus | None:
     """Return the host's status if it is connected and has seen its current spec."""
-    session = coordinator.sessions.session(name)
-    status = session.status if session.connections else None
+    status = coordinator.sessions.status_of(name)
     return status if status and status.observed_generation == coordinator.publisher.generation(name) else None
 
 

@@ -456,8 +456,7 @@ class RepairMembers(Phase):
 def _exited_without_quorum(coordinator: Coordinator) -> list[HostRecord]:
     """Return the hosts whose etcd member keeps exiting, unless any connected host reports a healthy member."""
     members = coordinator.hosts.control_planes("etcd")
-    sessions = (coordinator.sessions.session(host.name) for host in members)
-    reports = (each.status.condition("etcd") for each in sessions if each.connections and each.status)
+    reports = (coordinator.sessions.condition_of(host.name, "etcd") for host in members)
     if any(each and each.ok for each in reports):
         return []
     return [host for host in members if etcd_members.has_exited(coordinator, host.name)]

@@ -89,7 +89,7 @@ class Replica:
         """Return the head start of the other coordinators, if this one lacks a bundle or its host is being removed."""
         records = Records(self.store)
         for host in (each for each in records.control_plane_hosts() if each.address == self.config.address):
-            spec, running = records.spec(host.name), (e for e in records.operations() if e.state.status == "running")
+            spec, running = records.spec(host.name), records.running()
             has_bundles = all(map(Bundles(self._directory / "bundles").has, spec.bundles if spec else ()))
             if not has_bundles or any(each.state.kind == "reset" and host.name in each.hosts for each in running):
                 return RELUCTANCE_S

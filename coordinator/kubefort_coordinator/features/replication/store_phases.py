@@ -202,8 +202,7 @@ def _reconnected(coordinator: Coordinator) -> Outcome:
         [
             f"the agent on {host.name} to reconnect"
             for host in coordinator.hosts.control_planes()
-            if (sessions.session(host.name).status is None or not sessions.session(host.name).connections)
-            and sessions.disconnected_for(host.name) < RECONNECT_S
+            if sessions.status_of(host.name) is None and sessions.disconnected_for(host.name) < RECONNECT_S
         ],
         1.0,
     )

@@ -38,8 +38,8 @@ class AcceptDisks(Phase):
 
 def _missing(coordinator: Coordinator, host: str) -> tuple[MissingData, ...] | None:
     """Return what the host reports as missing, or None if its agent is not connected."""
-    session = coordinator.sessions.session(host)
-    return session.status.missing_data if session.status is not None and session.connections else None
+    status = coordinator.sessions.status_of(host)
+    return status.missing_data if status else None
 
 
 def check(arguments: AcceptDataArguments, coordinator: Coordinator) -> None:

@@ -168,8 +168,7 @@ class RequireLostQuorum(Phase):
 
 def _serves(coordinator: Coordinator, name: str) -> bool:
     """Return whether the host's API server is ready, which requires etcd quorum."""
-    session = coordinator.sessions.session(name)
-    condition = session.status.condition("kube-apiserver") if session.status and session.connections > 0 else None
+    condition = coordinator.sessions.condition_of(name, "kube-apiserver")
     return condition is not None and condition.ok
 
 

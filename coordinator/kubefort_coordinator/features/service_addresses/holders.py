@@ -28,8 +28,8 @@ MAX_PROBLEMS = 50
 
 def reported(coordinator: Coordinator, name: str) -> ServiceAddressStatus | None:
     """Return what a host does with its addresses; None if it is disconnected or kubefort-vip does not respond."""
-    session = coordinator.sessions.session(name)
-    return session.status.service_addresses if session.connections > 0 and session.status is not None else None
+    status = coordinator.sessions.status_of(name)
+    return status.service_addresses if status else None
 
 
 def involved(coordinator: Coordinator) -> list[HostRecord]:

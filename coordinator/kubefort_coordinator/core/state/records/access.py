@@ -295,6 +295,10 @@ class Records:
         """Return all operations, in the order in which they were started or last resumed."""
         return self._operations.all()
 
+    def running(self) -> list[OperationRecord]:
+        """Return the operations that have the status "running", in the order of `operations`."""
+        return [each for each in self.operations() if each.state.status == "running"]
+
     def operation(self, id: str) -> OperationRecord | None:
         return self._operations.get(id)
 

@@ -27,7 +27,7 @@ IN_BATCH_S = 60.0
 
 def _running(coordinator: Coordinator) -> OperationRecord:
     """Return the running operation that has these phases. Two rollouts never run at the same time."""
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return next(each for each in running if any(phase.name == RecordConnectivity.name for phase in each.state.phases))
 
 
@@ -109,8 +109,7 @@ async def release_in_batch(coordinator: Coordinator, name: str) -> str:
 
     That is left to CheckConnectivity, except in a larger batch, where the drain of another host may need this node.
     """
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
-    worked = next((each.worked for each in running if name in each.worked), {})
+    worked = next((each.worked for each in coordinator.records.running() if name in each.worked), {})
     if len(worked) > 1 and coordinator.records.require_host(name).cordon:
         wait = await _check(coordinator, {name: worked[name]})
         if coordinator.timers.elapsed("pods-work", name, active=bool(wait)) < IN_BATCH_S:
