@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
@@ -34,6 +34,7 @@ from kfctl.api import credentials, renewal
 from kfctl.api.credentials import Operator
 from kfctl.cli.options import run
 
+R = TypeVar("R")
 T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 30.0
@@ -98,11 +99,18 @@ class Client:
     async def __aexit__(self, *_: object) -> None:
         await self._channel.close()
 
-    async def _call(self, call: Awaitable[T]) -> T:
+    @contextlib.contextmanager
+    def _user_errors(self) -> Iterator[None]:
         try:
-            return await call
+            yield
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
+
+    async def _call(
+        self, rpc: grpc.aio.UnaryUnaryMultiCallable[R, T], request: R, timeout: float | None = None, **options: Any
+    ) -> T:
+        with self._user_errors():
+            return await rpc(request, timeout=timeout or REQUEST_TIMEOUT_S, **options)
 
     async def wait_for_leader(self, seconds: float) -> None:
         """With several coordinators, wait until one of them accepts the connection, or for `seconds`."""
@@ -148,7 +156,7 @@ class Client:
 
     async def _page(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> tuple[Overview, list[str]]:
         request.query = document.encode(query)
-        answer = await self._call(self._stub.GetOverview(request, timeout=REQUEST_TIMEOUT_S, metadata=self._metadata))
+        answer = await self._call(self._stub.GetOverview, request, metadata=self._metadata)
         return document.decode_response(answer.overview, Overview, "the coordinator's overview"), [*answer.remaining]
 
     async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, thorough: bool = False) -> Overview:
@@ -159,48 +167,44 @@ class Client:
         return await self._overview(query, wire.GetOverviewRequest(check_health=True, thorough=thorough))
 
     async def etcd_status(self) -> EtcdStatus:
-        answer = await self._call(self._stub.GetEtcdStatus(wire.GetEtcdStatusRequest(), timeout=REQUEST_TIMEOUT_S))
+        answer = await self._call(self._stub.GetEtcdStatus, wire.GetEtcdStatusRequest())
         return document.decode_response(answer.status, EtcdStatus, "the status of etcd")
 
     async def power(self, host: str) -> PowerReading:
-        answer = await self._call(self._stub.GetPower(wire.GetPowerRequest(name=host), timeout=START_S))
+        answer = await self._call(self._stub.GetPower, wire.GetPowerRequest(name=host), timeout=START_S)
         return document.decode_response(answer.reading, PowerReading, "the power state")
 
     async def start(self, kind: str, arguments: Document, dry_run: bool = False) -> OperationState:
         request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
-        answer = await self._call(self._stub.StartOperation(request, timeout=START_S))
+        answer = await self._call(self._stub.StartOperation, request, timeout=START_S)
         return _operation(answer.operation)
 
     async def start_plan(self, kind: str, arguments: Document, dry_run: bool = False) -> Plan:
         """Ask the coordinator to plan a request that needs several operations and, unless `dry_run`, to queue them."""
         request = wire.StartPlanRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
-        answer = await self._call(self._stub.StartPlan(request, timeout=START_S))
+        answer = await self._call(self._stub.StartPlan, request, timeout=START_S)
         return document.decode_response(answer.plan, Plan, "the coordinator's plan")
 
     async def abort(self, id: str) -> OperationState:
-        answer = await self._call(
-            self._stub.AbortOperation(wire.AbortOperationRequest(id=id), timeout=REQUEST_TIMEOUT_S)
-        )
+        answer = await self._call(self._stub.AbortOperation, wire.AbortOperationRequest(id=id))
         return _operation(answer.operation)
 
     async def pause(self, id: str) -> OperationState:
         """Pause an operation after its current phase."""
         request = wire.AbortOperationRequest(id=id, pause=True)
-        return _operation((await self._call(self._stub.AbortOperation(request, timeout=REQUEST_TIMEOUT_S))).operation)
+        return _operation((await self._call(self._stub.AbortOperation, request)).operation)
 
     async def resume(self, id: str, ignored: tuple[str, ...] = ()) -> OperationState:
         """Resume an operation. If `ignored` is not empty, it replaces the list of ignored preflight checks."""
         request = wire.ResumeOperationRequest(id=id, ignored_checks=ignored)
-        answer = await self._call(self._stub.ResumeOperation(request, timeout=REQUEST_TIMEOUT_S))
+        answer = await self._call(self._stub.ResumeOperation, request)
         return _operation(answer.operation)
 
     async def operation(self, id: str) -> OperationState:
         """Return an operation with all its phases. The overview has only a summary of one that has many."""
         request = wire.WatchOperationRequest(id=id, once=True)
-        try:
+        with self._user_errors():
             (answer,) = [each async for each in self._stub.WatchOperation(request, timeout=REQUEST_TIMEOUT_S)]
-        except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, self.address) from error
         return _operation(answer.operation)
 
     async def whole(self, state: OperationState) -> OperationState:
@@ -209,7 +213,7 @@ class Client:
 
     async def states(self, id: str) -> AsyncIterator[OperationState]:
         """Yield the states of an operation until it finishes."""
-        try:
+        with self._user_errors():
             while True:
                 channel = self._channel
                 phases: tuple[PhaseState, ...] = ()
@@ -226,39 +230,31 @@ class Client:
                     yield state
                 else:
                     return
-        except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, self.address) from error
 
     async def shut_down(
         self, total_s: float, left_s: float, *, dry_run: bool = False
     ) -> AsyncGenerator[OperationState, None]:
         """Shut the cluster down within the `left_s` of `total_s` seconds that remain, and yield its states."""
         request = wire.ShutDownClusterRequest(seconds=total_s, left_s=left_s, dry_run=dry_run)
-        try:
+        with self._user_errors():
             async for answer in self._stub.ShutDownCluster(request, timeout=total_s):
                 yield _operation(answer.operation)
-        except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, self.address) from error
 
     async def events(self, host: str, follow: bool) -> AsyncIterator[Event]:
-        try:
+        with self._user_errors():
             async for answer in self._stub.WatchEvents(
                 wire.WatchEventsRequest(host=host, follow=follow), metadata=self._metadata
             ):
                 yield document.decode_response(answer.event, Event, "an event")
-        except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, self.address) from error
 
     async def log(self, host: str, query: LogQuery) -> AsyncIterator[tuple[LogLine, ...]]:
         """Yield a component's log lines in batches."""
         request = wire.ReadLogRequest(host=host, query=document.encode(query))
-        try:
+        with self._user_errors():
             async for answer in self._stub.ReadLog(request):
                 what = f"the log from {host}"
                 if lines := bounds.decode(answer.lines, tuple[LogLine, ...], bounds.MAX_LOG_BYTES, what, _BATCH):
                     yield lines
-        except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, self.address) from error
 
     async def create_token(
         self,
@@ -272,32 +268,30 @@ class Client:
         request = wire.CreateTokenRequest(
             role=role, lifetime_s=lifetime_s, uses=uses, host=host, labels=labels, taints=taints
         )
-        return await self._call(self._stub.CreateToken(request, timeout=REQUEST_TIMEOUT_S))
+        return await self._call(self._stub.CreateToken, request)
 
     async def tokens(self) -> list[wire.Token]:
-        return list(
-            (await self._call(self._stub.ListTokens(wire.ListTokensRequest(), timeout=REQUEST_TIMEOUT_S))).tokens
-        )
+        return list((await self._call(self._stub.ListTokens, wire.ListTokensRequest())).tokens)
 
     async def delete_token(self, id: str) -> None:
-        await self._call(self._stub.DeleteToken(wire.DeleteTokenRequest(id=id), timeout=REQUEST_TIMEOUT_S))
+        await self._call(self._stub.DeleteToken, wire.DeleteTokenRequest(id=id))
 
     async def upload(self, upload: str, name: str = "", offset: int = 0, data: bytes = b"") -> str:
         """Send a part of a file, and return the upload's directory on the leader. Without `name`, delete the upload."""
         request = wire.UploadFileRequest(upload=upload, name=name, offset=offset, data=data)
-        return (await self._call(self._stub.UploadFile(request, timeout=COPY_TIMEOUT_S))).directory
+        return (await self._call(self._stub.UploadFile, request, timeout=COPY_TIMEOUT_S)).directory
 
     async def record_backup(self, receipt: bytes) -> None:
-        await self._call(self._stub.RecordBackup(wire.RecordBackupRequest(receipt=receipt), timeout=REQUEST_TIMEOUT_S))
+        await self._call(self._stub.RecordBackup, wire.RecordBackupRequest(receipt=receipt))
 
     async def add_bundle(self, directory: str, initial_keys: tuple[str, ...] = ()) -> wire.AddBundleResponse:
         """Add a bundle. `directory` is an absolute path on the leader's host."""
         request = wire.AddBundleRequest(directory=directory, initial_keys=initial_keys)
-        return await self._call(self._stub.AddBundle(request, timeout=COPY_TIMEOUT_S))
+        return await self._call(self._stub.AddBundle, request, timeout=COPY_TIMEOUT_S)
 
     async def cluster_file(self) -> document.Object:
         """Return the running cluster as a cluster.yaml, with references in place of secrets."""
-        answer = await self._call(self._stub.GetClusterFile(wire.GetClusterFileRequest(), timeout=REQUEST_TIMEOUT_S))
+        answer = await self._call(self._stub.GetClusterFile, wire.GetClusterFileRequest())
         return document.decode_response(answer.file, document.Object, "the coordinator's cluster.yaml")
 
     async def store_files(self, contents: Mapping[str, bytes], dry_run: bool = False) -> dict[str, str]:
@@ -305,31 +299,29 @@ class Client:
         stored = {}
         for name, content in contents.items():
             request = wire.StoreFileRequest(content=content, dry_run=dry_run)
-            stored[name] = (await self._call(self._stub.StoreFile(request, timeout=REQUEST_TIMEOUT_S))).source
+            stored[name] = (await self._call(self._stub.StoreFile, request)).source
         return stored
 
     async def bundles(self) -> list[wire.Bundle]:
-        return list(
-            (await self._call(self._stub.ListBundles(wire.ListBundlesRequest(), timeout=REQUEST_TIMEOUT_S))).bundles
-        )
+        return list((await self._call(self._stub.ListBundles, wire.ListBundlesRequest())).bundles)
 
     async def operators(self) -> list[wire.Operator]:
         request = wire.ListOperatorsRequest()
-        return list((await self._call(self._stub.ListOperators(request, timeout=REQUEST_TIMEOUT_S))).operators)
+        return list((await self._call(self._stub.ListOperators, request)).operators)
 
     async def create_operator(self, name: str, role: str, csr: str, dry_run: bool) -> str:
         """Create an operator, and return the client certificate (PEM)."""
         request = wire.CreateOperatorRequest(name=name, role=role, csr=csr, dry_run=dry_run)
-        return (await self._call(self._stub.CreateOperator(request, timeout=REQUEST_TIMEOUT_S))).certificate
+        return (await self._call(self._stub.CreateOperator, request)).certificate
 
     async def set_operator_role(self, name: str, role: str, force: bool, dry_run: bool) -> list[str]:
         """Change an operator's role, and return the IDs of the tokens that this deletes."""
         request = wire.SetOperatorRoleRequest(name=name, role=role, force=force, dry_run=dry_run)
-        return [*(await self._call(self._stub.SetOperatorRole(request, timeout=REQUEST_TIMEOUT_S))).deleted_tokens]
+        return [*(await self._call(self._stub.SetOperatorRole, request)).deleted_tokens]
 
     async def revoke_operator(self, name: str, force: bool, dry_run: bool) -> wire.RevokeOperatorResponse:
         request = wire.RevokeOperatorRequest(name=name, force=force, dry_run=dry_run)
-        return await self._call(self._stub.RevokeOperator(request, timeout=REQUEST_TIMEOUT_S))
+        return await self._call(self._stub.RevokeOperator, request)
 
     async def audit(self, user: str, since: float, limit: int) -> tuple[list[AuditEntry], bool]:
         """Return the newest `limit` audit entries (0 for all), oldest first, and whether older ones exist."""
@@ -337,31 +329,31 @@ class Client:
         while True:
             wanted = min(limit - len(entries), 1000) if limit else 0
             request = wire.ReadAuditRequest(user=user, since=since, limit=wanted, page=page)
-            answer = await self._call(self._stub.ReadAudit(request, timeout=REQUEST_TIMEOUT_S, metadata=self._metadata))
+            answer = await self._call(self._stub.ReadAudit, request, metadata=self._metadata)
             entries += document.decode_response(answer.entries, list[AuditEntry], "the audit log")
             page = answer.next_page
             if not page or 0 < limit <= len(entries):
                 return entries[::-1], bool(page)
 
     async def revoke_host(self, name: str) -> None:
-        await self._call(self._stub.RevokeHost(wire.RevokeHostRequest(name=name), timeout=REQUEST_TIMEOUT_S))
+        await self._call(self._stub.RevokeHost, wire.RevokeHostRequest(name=name))
 
     async def pause_host(self, name: str, seconds: float) -> None:
         """Pause a host for `seconds`, or unpause it if `seconds` is 0."""
         request = wire.PauseHostRequest(name=name, seconds=seconds)
-        await self._call(self._stub.PauseHost(request, timeout=2 * REQUEST_TIMEOUT_S))
+        await self._call(self._stub.PauseHost, request, timeout=2 * REQUEST_TIMEOUT_S)
 
     async def renew(self, csr: str) -> str:
         """Return a new certificate (PEM) for the calling operator."""
         request = fleet_pb2.RenewIdentityRequest(csr=csr)
-        answer = await self._call(FleetServiceStub(self._channel).RenewIdentity(request, timeout=REQUEST_TIMEOUT_S))
+        answer = await self._call(FleetServiceStub(self._channel).RenewIdentity, request)
         return answer.certificate
 
     async def kubeconfig(
         self, csr: str, user: str | None, groups: tuple[str, ...], lifetime_s: float
     ) -> wire.IssueKubeconfigResponse:
         request = wire.IssueKubeconfigRequest(csr=csr, user=user, groups=groups, lifetime_s=lifetime_s)
-        return await self._call(self._stub.IssueKubeconfig(request, timeout=REQUEST_TIMEOUT_S))
+        return await self._call(self._stub.IssueKubeconfig, request)
 
 
 def _operation(data: bytes) -> OperationState:
