@@ -36,7 +36,7 @@ from kubefort.model.routes import RouteTable, RouteUpdate
 from kubefort.model.spec import Artifact, NodeSpec, Upgrade
 from kubefort.model.status import Check, Event, Facts, NodeStatus
 from kubefort.model.support import SupportPart
-from kubefort_agent.core.link.config import AgentConfig
+from kubefort_agent.core.link.coordinator_address import AgentConfig
 from kubefort_agent.core.link.pace import SavedPace
 from kubefort_agent.core.reconcile.ledger import Entry
 from kubefort_agent.features.shutdown import pod_stop

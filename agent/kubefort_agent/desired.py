@@ -33,7 +33,6 @@ from kubefort_agent.core.components.network_managers import network_managers
 from kubefort_agent.core.components.probes import probes
 from kubefort_agent.core.components.runtime import pod_attachments, pod_network, runtime
 from kubefort_agent.core.components.self_upgrade import self_upgrade_resources
-from kubefort_agent.core.components.selinux import labelled
 from kubefort_agent.core.components.smoke_tests import smoke_tests
 from kubefort_agent.core.components.stagger import stagger
 from kubefort_agent.core.reconcile.reconciler import Desired
@@ -50,6 +49,7 @@ from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.core.resources.kubectl import KubectlConfig
 from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
+from kubefort_agent.core.resources.label import labelled
 from kubefort_agent.core.resources.masquerade import Masquerade
 from kubefort_agent.core.resources.module import Module
 from kubefort_agent.core.resources.package_version import PackageVersion

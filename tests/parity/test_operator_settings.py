@@ -21,7 +21,7 @@ from kubefort.model.spec import EtcdMembership, Node, NodeSpec
 from kubefort.system.paths import MANIFESTS
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
-from kubefort_agent.core.resources.kubeadm_pod import essence
+from kubefort_agent.core.resources.static_pod import essence
 from kubefort_agent.core.runmodes.static_pod import manifest
 from kubefort_agent.system.facts import HostFacts
 

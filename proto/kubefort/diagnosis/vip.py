@@ -9,8 +9,7 @@ from kubefort.model import fixes
 from kubefort.model.health import Problem, Reason
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import BgpStatus, Severity
-from kubefort.model.vip import VipStatus
-from kubefort.model.vip_status import status_of
+from kubefort.model.vip import VipStatus, status_of
 
 _LOGS = "journalctl -u kubefort-vip -n 50"
 _UNIT = f"systemctl status kubefort-vip; {_LOGS}"

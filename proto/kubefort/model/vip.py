@@ -7,6 +7,7 @@ it changes or on SIGHUP. On its Unix socket, kubefort-vip reads one VipRequest l
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
@@ -428,3 +429,15 @@ def load_any(path: Path) -> VipFile | AnycastFile:
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(f"{path} is not a valid virtual IP file: {error}") from error
     return decode(content, str(path))
+
+
+def status_of(document: Mapping[str, object]) -> VipStatus | None:
+    """Return the status without unknown fields, or None if it is empty or cannot be decoded.
+
+    NodeStatus.vip is decoded leniently, because hosts can run a different version.
+    """
+    known = {name: value for name, value in document.items() if name in VipStatus.__struct_fields__}
+    try:
+        return msgspec.convert(known, VipStatus)
+    except msgspec.ValidationError:
+        return None

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from kubefort import disks
 from kubefort.system import paths
-from kubefort_agent.core.link.config import AgentConfig, load
+from kubefort_agent.core.link.coordinator_address import AgentConfig, load_config
 from packaging.requirements import Requirement
 
 import build
@@ -42,10 +42,10 @@ def test_binaries_are_executable() -> None:
 
 def test_agent_loads_the_packaged_default_configuration(tmp_path: Path) -> None:
     shipped = PACKAGING / "etc/agent.yaml"
-    assert load(shipped) == AgentConfig()
+    assert load_config(shipped) == AgentConfig()
     uncommented = tmp_path / "agent.yaml"
     uncommented.write_text(re.sub(r"^#(?=[a-z])", "", shipped.read_text(), flags=re.MULTILINE))
-    assert load(uncommented).coordinator == ("192.0.2.10:7444",)
+    assert load_config(uncommented).coordinator == ("192.0.2.10:7444",)
 
 
 @pytest.mark.parametrize("relations", [CONFIG, CONFIG["overrides"]["rpm"]], ids=["deb", "rpm"])

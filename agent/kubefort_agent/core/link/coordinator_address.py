@@ -1,18 +1,20 @@
-"""Find the coordinator after its host has got another address, and save that address."""
+"""Read the coordinator's address from /etc/kubefort/agent.yaml, and find and save it again after it has changed."""
 
 from __future__ import annotations
 
 import ipaddress
 import re
+from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import loopback
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
+from kubefort.model.document import Document, decode
 from kubefort.model.spec import NodeSpec
 from kubefort.system import files, log, paths
 
-from kubefort_agent.core.link import config, kubelet_api
+from kubefort_agent.core.link import kubelet_api
 from kubefort_agent.system import Host, facts
 
 MAX_NODE_BYTES = 1 << 20
@@ -20,10 +22,32 @@ MAX_NODE_BYTES = 1 << 20
 _log = log.get("link")
 
 
+class AgentConfig(Document, frozen=True):
+    """The agent's configuration. `coordinator` lists the host:port addresses of FleetService, tried in order."""
+
+    coordinator: tuple[str, ...] = ()
+
+
+def load_config(path: Path) -> AgentConfig:
+    """Read the file, or return the defaults if it is missing or empty. Raises InvalidInput if it is malformed."""
+    import msgspec
+    import yaml
+
+    try:
+        data = yaml.safe_load(path.read_bytes())
+    except FileNotFoundError:
+        return AgentConfig()
+    except (yaml.YAMLError, ValueError, RecursionError, OverflowError) as error:
+        raise InvalidInput(f"{path}: {error}") from error
+    if data is None:
+        return AgentConfig()
+    return decode(msgspec.json.encode(data), AgentConfig, str(path))
+
+
 def known(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     """Return the addresses (host:port) to try. A host that has lost its address first looks for its own coordinator."""
     try:
-        configured = config.load(host.path(paths.AGENT_CONFIG)).coordinator
+        configured = load_config(host.path(paths.AGENT_CONFIG)).coordinator
     except InvalidInput as error:  # the agent still tries the control-plane hosts
         _log.error("cannot read the coordinator's address; run `kfctl address reconnect ADDRESS`", error=error.message)
         configured = ()

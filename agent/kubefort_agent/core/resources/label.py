@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.system import files, process
+from kubefort.system.paths import KUBELET, KUBERNETES
 
 from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.binary import Binary
+from kubefort_agent.core.resources.bundled_runtime import CniPlugin
 from kubefort_agent.core.resources.directory import Directory
 from kubefort_agent.system import Host
+
+INHERITED = (KUBERNETES, KUBELET, Path("/etc/containerd"), Path("/etc/cni"), Path("/opt/cni"))
+"""New files inherit their directory's label. Debian's policy lets kubelet and containerd use only the right one."""
 
 
 @dataclass(frozen=True)
@@ -72,3 +79,14 @@ class Label(Resource):
 def _customizable(host: Host) -> set[str]:
     lists = host.path(Path("/etc/selinux")).glob("*/contexts/customizable_types")
     return {name for path in lists for name in path.read_text().split()}
+
+
+def labelled(resources: Iterable[Resource]) -> Iterator[Resource]:
+    """Yield the resources, each binary and directory followed by its label, so that nothing starts unlabelled."""
+    found = tuple(resources)
+    for each in (*map(LabelledDirectory, INHERITED), *found) if found else ():
+        yield each
+        if isinstance(each, Binary):
+            yield Label(each.path, Path("/usr/bin") / each.path.name)
+        elif isinstance(each, (Directory, CniPlugin)):
+            yield Label(each.path, each.path)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
+import yaml
 from kubefort.disks import etcd_would_found
+from kubefort.kubeadm.names import READ_AT_START
 from kubefort.model import reasons
 from kubefort.system import files
 from kubefort.system.paths import MANIFESTS
@@ -15,10 +17,13 @@ from kubefort.system.paths import MANIFESTS
 from kubefort_agent.core.resources import static_pod_control
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference, text_difference
-from kubefort_agent.core.resources.kubeadm_pod import essence
 from kubefort_agent.core.resources.starts import digest_of, record_start, started_with
 from kubefort_agent.core.resources.undo import StopStaticPod, Undo
 from kubefort_agent.system import Host
+
+_IGNORED_FIELDS = {"creationTimestamp", "status", "startupProbe", READ_AT_START}
+_IGNORED_FLAGS = ("--initial-cluster", "--shutdown-")
+"""Prefixes of flags that matter only at the first start or do not justify a restart."""
 
 
 @dataclass(frozen=True)
@@ -112,3 +117,23 @@ class StaticPod(Resource):
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (StopStaticPod(self.name, self.ports, self.data),)
+
+
+def essence(manifest: bytes) -> bytes:
+    """Return the manifest in a canonical order, without the fields that do not affect a running pod.
+
+    This makes kubeadm's manifests comparable with Kubefort's.
+    """
+    try:
+        return yaml.safe_dump(_essence(yaml.safe_load(manifest)), width=1_000_000).encode()
+    except yaml.YAMLError:
+        return manifest
+
+
+def _essence(value: Any) -> Any:
+    if isinstance(value, dict):
+        kept = {key: _essence(each) for key, each in value.items() if key not in _IGNORED_FIELDS}
+        return {key: each for key, each in sorted(kept.items(), key=str) if each not in (None, "", {}, [])}
+    if isinstance(value, list):
+        return sorted((_essence(each) for each in value if not str(each).startswith(_IGNORED_FLAGS)), key=str)
+    return value

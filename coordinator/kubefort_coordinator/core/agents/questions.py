@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
+import time
 from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
 
+from kubefort.errors import InvalidInput
 from kubefort.model import connectivity
 from kubefort.model.bgp import Bgp
 from kubefort.model.cluster import VirtualIP
@@ -12,13 +16,81 @@ from kubefort.model.health import BUSY_GRACE_S, HostHealth, Life
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.spec import Upgrade
 from kubefort.model.status import Check
+from kubefort.system.retry import within
 from kubefort.v1.fleet_pb2 import ProbeHost
 
 from kubefort_coordinator.core.agents.log_relay import LogRelay
-from kubefort_coordinator.core.agents.remote_checks import RemoteChecks
 from kubefort_coordinator.core.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.notifier import Notifier
+
+Question = TypeVar("Question")
+Answer = TypeVar("Answer")
+
+
+class RemoteChecks(Generic[Question, Answer]):
+    """Matches check requests with agents' responses. `notifier` wakes a host's stream for a new request.
+
+    No spec changes, and nothing is stored.
+
+    Attributes:
+        silent: Host → since when it has neither acknowledged nor answered any question, in monotonic seconds.
+        unanswered: Host → since when it has answered no question, although it may have acknowledged them.
+    """
+
+    def __init__(self, notifier: Callable[[str], Notifier]) -> None:
+        self._notifier = notifier
+        self.silent: dict[str, float] = {}
+        self.unanswered: dict[str, float] = {}
+        self._overdue: dict[str, tuple[str, Question]] = {}
+        self._open: dict[str, dict[str, tuple[Question, asyncio.Future[Answer]]]] = {}
+
+    def pending(self, host: str) -> dict[str, Question]:
+        """Return the open questions for a host by their id."""
+        overdue = dict([self._overdue[host]]) if host in self._overdue else {}
+        return overdue | {id: question for id, (question, _) in self._open.get(host, {}).items()}
+
+    async def ask(self, host: str, question: Question, timeout: float, if_silent: float | None = None) -> Answer:
+        """Return the host's answer. Raises TimeoutError after `timeout` seconds.
+
+        With `if_silent`, a question that times out stays open, and until the host answers any question, later ones
+        wait only that many seconds. A silent host thus delays one caller, and not all.
+        """
+        id = secrets.token_hex(8)
+        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._open.setdefault(host, {})[id] = question, answer
+        self.silent.setdefault(host, time.monotonic())
+        self.unanswered.setdefault(host, time.monotonic())
+        self._notifier(host).notify()
+        try:
+            return await within(timeout if if_silent is None or host not in self._overdue else if_silent, answer)
+        except TimeoutError:
+            if if_silent is not None:
+                self._overdue.setdefault(host, (id, question))
+            raise
+        finally:
+            del self._open[host][id]
+            if not self._open[host]:
+                del self._open[host]
+
+    def acknowledge(self, host: str, id: str) -> None:
+        """Note that a host has begun to work on an open question."""
+        if id in self.pending(host):
+            self.silent.pop(host, None)
+
+    def answer(self, host: str, id: str, found: Answer) -> None:
+        """Deliver a host's answer. Raises InvalidInput if the host was not asked, or answers too late."""
+        if id in self.pending(host):
+            self.silent.pop(host, None)
+            self.unanswered.pop(host, None)
+        _, answer = self._open.get(host, {}).get(id, (None, None))
+        if host in self._overdue and self._overdue[host][0] == id:
+            del self._overdue[host]
+            return
+        if answer is None or answer.done():
+            raise InvalidInput("this check request is unknown or no longer pending")
+        self._overdue.pop(host, None)
+        answer.set_result(found)
 
 
 class Questions:

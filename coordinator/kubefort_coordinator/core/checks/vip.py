@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.spec import VipKey
-from kubefort.model.vip import VipStatus
-from kubefort.model.vip_status import status_of
+from kubefort.model.vip import VipStatus, status_of
 
 from kubefort_coordinator.core.checks.bgp_peers import not_established
 from kubefort_coordinator.core.context import Coordinator

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Collection
 from functools import partial
 
+import grpc
 from kubefort.system import log
 from kubefort.v1.control_pb2_grpc import add_ControlServiceServicer_to_server
 from kubefort.v1.fleet_pb2_grpc import add_EnrolmentServiceServicer_to_server, add_FleetServiceServicer_to_server
@@ -21,7 +22,6 @@ from kubefort_coordinator.core.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.daemon.port import Port
-from kubefort_coordinator.core.daemon.server_certificate import Reissuer, ServerCertificate
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations.registry import operation_types
@@ -29,6 +29,53 @@ from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.util import memory
 
 LOG = log.get("server")
+
+
+class ServerCertificate:
+    """Reissued for a new address, and at each step of a rotation of the fleet CA. It lasts as long as that CA."""
+
+    def __init__(self) -> None:
+        self._issued_for = "", ""
+        self._current = b"", b"", b""
+
+    def refresh(self, coordinator: Coordinator) -> None:
+        """Issue the certificate, unless it is current."""
+        trusted, address = coordinator.pki.fleet_bundle, coordinator.records.settings().address
+        if (trusted, address) != self._issued_for:
+            key, chain = coordinator.pki.server(address)
+            self._issued_for, self._current = (trusted, address), (key.encode(), chain.encode(), trusted.encode())
+
+    def credentials(self, *, mutual: bool) -> grpc.ServerCredentials:
+        """Return the credentials for one port. With `mutual`, clients must present a certificate."""
+        last = self._current
+
+        def configuration() -> grpc.ServerCertificateConfiguration:
+            key, chain, trusted = last
+            return grpc.ssl_server_certificate_configuration([(key, chain)], trusted)
+
+        def fetch() -> grpc.ServerCertificateConfiguration | None:
+            """gRPC calls this on its own thread for every handshake, so it must not use the store."""
+            nonlocal last
+            if last is self._current:
+                return None
+            last = self._current
+            return configuration()
+
+        return grpc.dynamic_ssl_server_credentials(configuration(), fetch, mutual)  # type: ignore[arg-type]
+
+
+class Reissuer(Controller):
+    name = "server-certificate"
+    interval_s = 0.0
+    essential = True
+
+    async def check(self) -> None:
+        self._seen = self._coordinator.changed.count
+        self._coordinator.memory(ServerCertificate).refresh(self._coordinator)
+
+    async def idle(self) -> None:
+        await self._coordinator.changed.wait(self._seen)
+
 
 CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, cordon.Cordons)
 """The controllers of the core."""

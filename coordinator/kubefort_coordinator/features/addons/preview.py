@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import contextlib
+import zlib
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError
@@ -19,7 +22,6 @@ from kubefort_coordinator.features.addons import (
     charts,
     content,
     drift,
-    generated,
     manifests,
     prune,
     releases,
@@ -28,6 +30,7 @@ from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecor
 
 TIMEOUT_S = 60.0
 _CRD = "CustomResourceDefinition"
+_MAX_CHART_BYTES = 32 << 20
 
 
 async def lines(coordinator: Coordinator, cluster: Cluster, arguments: AddonArguments) -> list[str]:
@@ -106,18 +109,18 @@ class _Preview:
             self._claim(addon, record, releases.objects(text)[0] if each["kind"] == _CRD else each)
         replaced = await charts.replacements(coordinator, api, record, [each for _, each in objects])
         self._note(record, "delete and recreate", replaced)
-        caveat = ", unless the chart reads the current ones from the cluster" * generated.may_look_up(chart)
+        caveat = ", unless the chart reads the current ones from the cluster" * _may_look_up(chart)
         for _, each in objects:
             await self._note_secret(addon, record, each, caveat)
-        others = [each for _, each in objects if not generated.is_secret(each) and self._is_installed(each)]
+        others = [each for _, each in objects if not _is_secret(each) and self._is_installed(each)]
         if others:
             again = await charts.render(coordinator, api, addon, chart, apis, upgrade=upgrade)
-            changing = generated.unstable(others, [each for _, each in again])
+            changing = _unstable(others, [each for _, each in again])
             self._note(record, "replace the generated values in", (_name(each) + caveat for each in changing))
         return True
 
     async def _note_secret(self, addon: Addon, record: AddonRecord, found: Object, caveat: str = "") -> None:
-        if generated.is_secret(found) and (keys := await generated.replaced_keys(self.api, found, addon.namespace)):
+        if _is_secret(found) and (keys := await _replaced_keys(self.api, found, addon.namespace)):
             self._note(record, "replace the values of", [f"{', '.join(keys)} in {_name(found)}{caveat}"])
 
     def _is_installed(self, found: Object) -> bool:
@@ -144,3 +147,29 @@ class _Preview:
 
     def _note(self, record: AddonRecord, verb: str, subjects: Iterable[object]) -> None:
         self.lines += [f"addons.{record.name}: {verb} {each}" for each in subjects]
+
+
+def _is_secret(found: Object) -> bool:
+    return (found["apiVersion"], found["kind"]) == ("v1", "Secret")
+
+
+async def _replaced_keys(api: KubernetesClient, wanted: Object, namespace: str) -> list[str]:
+    """Return the keys of an existing Secret to which `wanted` gives another value."""
+    live = await api.get("Secret", wanted["metadata"]["name"], wanted["metadata"].get("namespace") or namespace)
+    data, texts = (each if isinstance(each := wanted.get(key), dict) else {} for key in ("data", "stringData"))
+    new = {key: "".join(str(value).split()) for key, value in data.items()}
+    new |= {key: base64.b64encode(str(value).encode()).decode() for key, value in texts.items()}
+    return sorted(key for key, value in ((live or {}).get("data") or {}).items() if new.get(key, value) != value)
+
+
+def _unstable(first: Sequence[Object], second: Sequence[Object]) -> list[Object]:
+    """Return the objects of `first` that the same chart and values have rendered differently the second time."""
+    return [each for each in first if each not in second]
+
+
+def _may_look_up(chart: bytes) -> bool:
+    """Return whether a chart archive may read values from the cluster, which `helm template` cannot do."""
+    with contextlib.suppress(zlib.error):
+        content = zlib.decompressobj(wbits=31).decompress(chart, _MAX_CHART_BYTES)
+        return b"lookup" in content or b".tgz\0" in content  # a packed subchart is not searched
+    return True

@@ -27,17 +27,16 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.backups import (
     backup_coverage,
     etcd_data,
-    rotate_snapshot_key,
     snapshots,
 )
-from kubefort_coordinator.features.backups.operations import DELETE, FETCH, SAVE, VERIFY
+from kubefort_coordinator.features.backups.operations import DELETE, FETCH, ROTATE_KEY, SAVE, VERIFY
 from kubefort_coordinator.features.backups.phases import SnapshotEtcd, replication_phases
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.schedule import due
 
 
 class Backups(Feature):
-    operations = (SAVE, VERIFY, FETCH, DELETE, rotate_snapshot_key.OPERATION_TYPE)
+    operations = (SAVE, VERIFY, FETCH, DELETE, ROTATE_KEY)
     schedule = {SAVE.name: due}
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:

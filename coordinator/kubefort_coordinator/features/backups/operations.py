@@ -1,6 +1,9 @@
-"""Operations that save, verify, fetch and delete etcd snapshots."""
+"""Operations that save, verify, fetch and delete etcd snapshots, and that rotate their encryption key."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.etcd_operation import (
@@ -9,10 +12,11 @@ from kubefort.model.etcd_operation import (
     SnapshotArguments,
     VerifySnapshotArguments,
 )
+from kubefort.model.operation import RotateSnapshotKeyArguments
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
-from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.phases import (
     DeleteSnapshot,
@@ -106,3 +110,30 @@ DELETE = OperationType(
 
 def _exists(name: str, coordinator: Coordinator) -> None:
     require_snapshot(coordinator.records, name)
+
+
+@dataclass(frozen=True)
+class CreateSnapshotKey(Phase):
+    """Add a key. If a crash repeats this phase, it adds another one, which does no harm."""
+
+    name: ClassVar[str] = "create-snapshot-key"
+
+    @property
+    def title(self) -> str:
+        return "Create the key for future etcd snapshots"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.pki.rotate_snapshot_key()
+        coordinator.events.record("", "KeysRotated", "rotated the key that encrypts etcd snapshots")
+        return DONE
+
+
+ROTATE_KEY = OperationType(
+    name="rotate-snapshot-key",
+    arguments=RotateSnapshotKeyArguments,
+    title=lambda arguments: "Rotate the snapshot key",
+    phases=lambda arguments, coordinator: (CreateSnapshotKey(),),
+    warnings=lambda arguments, coordinator: (
+        "no existing backup can decrypt future snapshots; run `kfctl backup FILE` right afterwards",
+    ),
+)

@@ -11,11 +11,13 @@ import kubefort
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import SelfUpgradeArguments
+from kubefort.model.reasons import SELF_UPGRADE_ROLLED_BACK
 from kubefort.model.spec import SelfUpgradeSpec
+from kubefort.model.status import NodeStatus
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
-from kubefort_coordinator.core.checks import host_health
+from kubefort_coordinator.core.checks import host_health, vip
 from kubefort_coordinator.core.clients.etcd.quorum import stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
@@ -160,3 +162,25 @@ class InstallPackages(BatchPhase):
             )
             coordinator.publisher.update_host(name, self_upgrade=self_upgrade)
         return wait or f"{name} to be healthy on {self.version}"
+
+
+def record_result(coordinator: Coordinator, name: str, status: NodeStatus) -> None:
+    """Finish the self-upgrade if the host is healthy on the new version, or has rolled back automatically.
+
+    This also happens if the operation was aborted.
+    """
+    host = coordinator.records.host(name)
+    if (
+        host is None
+        or host.self_upgrade is None
+        or status.observed_generation < coordinator.publisher.spec(name).generation
+    ):
+        return
+    vip_unresponsive = host in vip.candidates(coordinator) and vip.reported(coordinator, name) is None
+    if rolled_back := status.pending_with(SELF_UPGRADE_ROLLED_BACK):
+        failure = rolled_back[0].message
+        coordinator.publisher.update_host(name, self_upgrade=None, self_upgrade_error=failure)
+        coordinator.events.record(name, "SelfUpgradeFailed", f"{name} {failure}", warning=True)
+    elif status.version == host.self_upgrade.version and status.healthy and not vip_unresponsive:
+        coordinator.publisher.update_host(name, self_upgrade=None)
+        coordinator.events.record(name, "SelfUpgraded", f"{name} was upgraded to Kubefort {status.version}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.virtual_ip import move, rotate_key
-from kubefort_coordinator.features.virtual_ip.schedule import due
+from kubefort_coordinator.features.virtual_ip.rotate_key import due
 
 
 class VirtualIPOperations(Feature):

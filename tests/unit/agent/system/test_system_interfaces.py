@@ -15,7 +15,7 @@ import pytest
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.system.sd_notify import notify
 from kubefort_agent.core.components.probes import Probe
-from kubefort_agent.core.link import config
+from kubefort_agent.core.link import coordinator_address
 from kubefort_agent.core.link.identity import common_name, lifetime_remaining
 from kubefort_agent.core.resources import cleanup
 from kubefort_agent.core.watchers.probes import Prober
@@ -222,15 +222,15 @@ def test_client_certificate_name_and_remaining_lifetime(tmp_path: Path, monkeypa
 
 def test_agent_configuration_is_loaded_and_validated(tmp_path: Path) -> None:
     path = tmp_path / "agent.yaml"
-    assert config.load(path).coordinator == ()
+    assert coordinator_address.load_config(path).coordinator == ()
     path.write_text("# nothing\n")
-    assert config.load(path).coordinator == ()
+    assert coordinator_address.load_config(path).coordinator == ()
     path.write_text("coordinator: ['192.0.2.1:7444']\n")
-    assert config.load(path).coordinator == ("192.0.2.1:7444",)
+    assert coordinator_address.load_config(path).coordinator == ("192.0.2.1:7444",)
     for wrong in ("coordinator: 7\n", "coordinater: []\n", "a: [\n"):
         path.write_text(wrong)
         with pytest.raises(InvalidInput, match=r"agent\.yaml"):
-            config.load(path)
+            coordinator_address.load_config(path)
 
 
 async def test_reset_does_not_delete_mounted_volumes(host: Host, place: Place, binaries: FakeBinaries) -> None:

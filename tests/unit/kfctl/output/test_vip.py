@@ -10,8 +10,7 @@ from kubefort.model.cluster import Cluster, VirtualIP
 from kubefort.model.operation import VipMoveArguments
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.status import Condition, Facts, NodeStatus
-from kubefort.model.vip import ForeignRouter, HealthStatus, VipStatus
-from kubefort.model.vip_status import status_of
+from kubefort.model.vip import ForeignRouter, HealthStatus, VipStatus, status_of
 
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation

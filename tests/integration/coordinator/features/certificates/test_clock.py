@@ -20,7 +20,7 @@ from kubefort_coordinator.core.phases import restart
 from kubefort_coordinator.core.state.records.documents import RebootState, Settings
 from kubefort_coordinator.features.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.features.power import guards as power_guards
-from kubefort_coordinator.features.virtual_ip import schedule
+from kubefort_coordinator.features.virtual_ip import rotate_key
 from msgspec.structs import replace
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
@@ -64,10 +64,10 @@ async def test_times_from_a_clock_that_was_ahead_do_not_outlast_it(fleet: Fleet)
     assert host.power == PowerRecord("admin", now, "reboot", now, Fence(at=now), now, on_at=now)
     assert (host.reboot.ended, coordinator.publisher.spec("w1").renew_before) == (now, 0.0)
     assert coordinator.records.require_host("cp1") == untouched
-    fleet.now += schedule.ROTATE_AFTER_S
+    fleet.now += rotate_key.ROTATE_AFTER_S
     for name in ALL:
         fleet.report(name)
-    assert schedule.rotation_due(coordinator)
+    assert rotate_key.rotation_due(coordinator)
     assert power_guards.has_reported(coordinator, "w1", host.power.off_at)
 
 

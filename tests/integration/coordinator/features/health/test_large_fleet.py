@@ -19,7 +19,7 @@ from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.health import HostHealth, Reason
 from kubefort.model.overview import Overview
 from kubefort.model.status import CertificateState, Check, Condition, Facts, NodeStatus
-from kubefort_coordinator.core.agents.remote_checks import RemoteChecks
+from kubefort_coordinator.core.agents.questions import RemoteChecks
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.features.health import checker, cluster, hosts

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from kubefort_coordinator.core.agents.remote_checks import RemoteChecks
+from kubefort_coordinator.core.agents.questions import RemoteChecks
 from kubefort_coordinator.core.util.notifier import Notifier
 
 

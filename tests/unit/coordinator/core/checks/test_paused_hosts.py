@@ -6,7 +6,7 @@ import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.checks.host_health import not_converged
-from kubefort_coordinator.features.virtual_ip import schedule
+from kubefort_coordinator.features.virtual_ip import rotate_key
 
 from tests.support.coordinator.simulated_hosts import Fleet
 
@@ -29,4 +29,4 @@ async def test_paused_host_does_not_get_the_vip_and_blocks_key_rotation(fleet: F
     coordinator.publisher.update_host("cp2", paused_until=fleet.now + 40 * 86400)
     assert vip.successor(coordinator) == "cp3"
     fleet.now += 31 * 86400
-    assert not schedule.rotation_due(coordinator)
+    assert not rotate_key.rotation_due(coordinator)

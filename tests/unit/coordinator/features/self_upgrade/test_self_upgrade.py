@@ -17,7 +17,6 @@ from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, Settings
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
-from kubefort_coordinator.features.self_upgrade import result as self_upgrade_status
 from kubefort_coordinator.features.self_upgrade.operation import InstallPackages
 from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 
@@ -32,7 +31,7 @@ def report(coordinator: Coordinator, version: str, *pending: Pending, healthy: b
     generation, conditions = coordinator.publisher.spec("w1").generation, (Condition("kubelet", healthy),)
     status = NodeStatus(generation, not pending, FACTS, conditions, pending, version=version)
     coordinator.sessions.status("w1", status)
-    self_upgrade_status.evaluate(coordinator, "w1", status)
+    self_upgrade.record_result(coordinator, "w1", status)
 
 
 @pytest.fixture

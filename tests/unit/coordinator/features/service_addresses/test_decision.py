@@ -29,7 +29,7 @@ from kubefort_coordinator.features.service_addresses import holders, keys
 from kubefort_coordinator.features.service_addresses.client import Endpoints, NodeState, Service, endpoints_of
 from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
-from kubefort_coordinator.features.virtual_ip import schedule
+from kubefort_coordinator.features.virtual_ip import rotate_key
 from msgspec.structs import replace
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -290,11 +290,11 @@ async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinato
 
 def test_rotation_is_not_scheduled_while_a_host_of_the_virtual_ip_is_down(coordinator: Coordinator) -> None:
     keys.mark_exposed(coordinator)
-    assert schedule.rotation_due(coordinator)
+    assert rotate_key.rotation_due(coordinator)
     record = coordinator.records.require_cluster()
     coordinator.records.put_cluster(replace(record, cluster=replace(record.cluster, vip=VirtualIP("192.0.2.100"))))
     assert keys.rotation_due(coordinator, 1000.0)
-    assert not schedule.rotation_due(coordinator)
+    assert not rotate_key.rotation_due(coordinator)
 
 
 def plan(coordinator: Coordinator, setting: str) -> list[object]:

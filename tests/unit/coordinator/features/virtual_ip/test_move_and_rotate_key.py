@@ -13,7 +13,7 @@ from kubefort.model.spec import VipKey
 from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.checks import vip as virtualip
 from kubefort_coordinator.core.daemon import scheduler
-from kubefort_coordinator.features.virtual_ip import schedule
+from kubefort_coordinator.features.virtual_ip import rotate_key
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
@@ -89,7 +89,7 @@ async def test_operations_are_refused_without_a_virtual_ip(tmp_path: Path) -> No
     for kind, arguments in (("vip-move", VipMoveArguments()), ("vip-rotate-key", VipRotateKeyArguments())):
         with pytest.raises(Refused, match="no virtual IP"):
             fleet.runner.begin(kind, arguments)
-    assert not schedule.rotation_due(fleet.coordinator)
+    assert not rotate_key.rotation_due(fleet.coordinator)
     await fleet.close()
 
 
@@ -153,20 +153,20 @@ async def test_reset_aborts_a_key_rotation(fleet: Fleet) -> None:
 
 
 async def test_rotation_is_due_after_a_month_if_all_hosts_are_connected(fleet: Fleet) -> None:
-    assert not schedule.rotation_due(fleet.coordinator)
-    fleet.now += schedule.ROTATE_AFTER_S + 1
-    assert schedule.rotation_due(fleet.coordinator)
+    assert not rotate_key.rotation_due(fleet.coordinator)
+    fleet.now += rotate_key.ROTATE_AFTER_S + 1
+    assert rotate_key.rotation_due(fleet.coordinator)
     fleet.coordinator.sessions.disconnected("cp2")
-    assert not schedule.rotation_due(fleet.coordinator)
+    assert not rotate_key.rotation_due(fleet.coordinator)
     fleet.coordinator.sessions.connected("cp2")
     fleet.deaf.add("cp3")
     id = fleet.runner.begin("vip-rotate-key", VipRotateKeyArguments()).id
-    assert not schedule.rotation_due(fleet.coordinator)
+    assert not rotate_key.rotation_due(fleet.coordinator)
     fleet.runner.abort(id)
 
 
 async def test_scheduler_starts_a_due_rotation(fleet: Fleet) -> None:
-    fleet.now += schedule.ROTATE_AFTER_S + 1
+    fleet.now += rotate_key.ROTATE_AFTER_S + 1
     fleet.coordinator.memory(Supervisor).time_scale = 0.001
     task = asyncio.create_task(scheduler.Scheduler(fleet.coordinator, fleet.runner).run())
     while fleet.record.vip_send_key != 2 or fleet.runner.states()[-1].status != "succeeded":

@@ -12,7 +12,7 @@ from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.engine.phase import DONE, Wait
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP
 from kubefort_coordinator.features.reconfigure import load_balancer
-from kubefort_coordinator.features.virtual_ip import schedule
+from kubefort_coordinator.features.virtual_ip import rotate_key
 from msgspec.structs import replace
 
 from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
@@ -74,8 +74,8 @@ async def test_what_needs_vrrp_is_refused_and_never_scheduled(anycast: Fleet) ->
     to_layer2 = LoadBalancerArguments("none", "none", vip=VirtualIP("192.0.2.100"), previous_vip=ANYCAST)
     with pytest.raises(Refused, match=r"vip\.mode"):
         load_balancer.check(to_layer2, anycast.coordinator)
-    anycast.now += 2 * schedule.ROTATE_AFTER_S
-    assert not schedule.rotation_due(anycast.coordinator)
+    anycast.now += 2 * rotate_key.ROTATE_AFTER_S
+    assert not rotate_key.rotation_due(anycast.coordinator)
 
 
 async def test_a_layer_2_address_is_refused_at_once_for_hosts_on_several_subnets(anycast: Fleet) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kubefort_agent.core.components.patch import merge
+from kubefort_agent.core.runmodes.static_pod import merge
 
 
 @pytest.mark.parametrize(
