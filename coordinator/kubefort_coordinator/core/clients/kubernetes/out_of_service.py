@@ -12,6 +12,7 @@ from kubefort.model.document import Object
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
+from kubefort_coordinator.core.clients.kubernetes.scheduling import tolerates
 
 KEY = "node.kubernetes.io/out-of-service"
 TAINT = {"key": KEY, "value": "kubefort", "effect": "NoExecute"}
@@ -52,12 +53,7 @@ def _taints(node: Object) -> list[Object]:
 
 
 def _stays(pod: Object, taint: Object) -> bool:
-    return "deletionTimestamp" not in pod["metadata"] and any(
-        each.get("effect") in (None, "", "NoExecute")
-        and each.get("key") in (None, "", KEY)
-        and (each.get("operator") == "Exists" or each.get("value", "") == taint.get("value", ""))
-        for each in pod["spec"].get("tolerations") or ()
-    )
+    return "deletionTimestamp" not in pod["metadata"] and tolerates(pod["spec"], taint)
 
 
 async def pods(kubernetes: KubernetesClient, name: str, taint: Object) -> tuple[list[Object], list[Object]]:
