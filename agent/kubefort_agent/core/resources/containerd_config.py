@@ -39,10 +39,7 @@ class ContainerdConfig(Resource):
     socket: str = SOCKET
     certs_directory: str = CERTS
     bundled: str = ""
-
-    @property
-    def key(self) -> str:
-        return "configuration containerd"
+    key = "configuration containerd"
 
     @property
     def watched(self) -> tuple[Path, ...]:
@@ -98,10 +95,7 @@ class CrictlConfig(Resource):
     """The endpoint in crictl's configuration. An invalid file is left alone: the cluster does not need crictl."""
 
     endpoint: str
-
-    @property
-    def key(self) -> str:
-        return "configuration crictl"
+    key = "configuration crictl"
 
     @property
     def watched(self) -> tuple[Path, ...]:

@@ -33,9 +33,7 @@ class EtcdData(Resource):
     if the log is empty again without a power failure, etcd is crashing because it lost its data, and needs a rebuild.
     """
 
-    @property
-    def key(self) -> str:
-        return "etcd-data"
+    key = "etcd-data"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         if host.check_cache.get(_RESET):

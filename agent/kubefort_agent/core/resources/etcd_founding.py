@@ -45,10 +45,7 @@ class EtcdFounding(Resource):
     image: str
     flags: tuple[str, ...]
     founded: bool = False
-
-    @property
-    def key(self) -> str:
-        return "etcd-founding"
+    key = "etcd-founding"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         done = self.founded or started_with(host, RECORD)

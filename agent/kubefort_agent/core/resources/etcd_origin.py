@@ -37,10 +37,7 @@ class EtcdOrigin(Resource):
     peer_url: str
     restore: EtcdRestore | None = None
     tool: Path | None = None
-
-    @property
-    def key(self) -> str:
-        return "etcd-origin"
+    key = "etcd-origin"
 
     @property
     def aside(self) -> Path:

@@ -18,10 +18,7 @@ class Firewall(Resource):
     """Rules in the host's firewalls. Every host has this resource, because a firewall can be turned on at any time."""
 
     rules: Rules
-
-    @property
-    def key(self) -> str:
-        return "firewall"
+    key = "firewall"
 
     @property
     def watched(self) -> tuple[Path, ...]:

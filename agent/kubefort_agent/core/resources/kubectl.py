@@ -29,14 +29,8 @@ class KubectlConfig(Resource):
 
     server: str
     check_interval_s = 60.0
-
-    @property
-    def key(self) -> str:
-        return "kubeconfig for kubectl"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (ADMIN,)
+    key = "kubeconfig for kubectl"
+    watched = (ADMIN,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         token = (fingerprint(host.path(ADMIN)), fingerprint(host.path(COPY)), self)

@@ -29,10 +29,7 @@ class KubeletFiles(Resource):
 
     cpu_policy: str = ""
     memory_policy: str = ""
-
-    @property
-    def key(self) -> str:
-        return "kubelet's own files"
+    key = "kubelet's own files"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return (

@@ -36,10 +36,7 @@ class KubeletSettings(Resource):
     fields: Mapping[str, object]
     flags: Mapping[str, FlagValue]
     adopted: bool = False
-
-    @property
-    def key(self) -> str:
-        return "settings of the running kubelet"
+    key = "settings of the running kubelet"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         if {*started_with(host, _RECORD).split()} == {*self._digests().values()}:

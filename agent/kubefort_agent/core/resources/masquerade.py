@@ -23,10 +23,7 @@ class Masquerade(Resource):
 
     pods: tuple[str, ...]
     services: tuple[str, ...]
-
-    @property
-    def key(self) -> str:
-        return "masquerade"
+    key = "masquerade"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         generation = netfilter.generation()

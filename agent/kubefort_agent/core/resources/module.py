@@ -22,14 +22,11 @@ class Module(Resource):
     """A module that is loaded or built in, also after a reboot. Undo leaves it loaded, because it may be in use."""
 
     name: str
+    watched = (PATH,)
 
     @property
     def key(self) -> str:
         return f"module {self.name}"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (PATH,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         lines = []

@@ -22,10 +22,7 @@ class PeerRedirect(Resource):
 
     source: str
     moves: redirect.Moves
-
-    @property
-    def key(self) -> str:
-        return "etcd-peer-redirect"
+    key = "etcd-peer-redirect"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         if await redirect.is_applied(self.source, self.moves):

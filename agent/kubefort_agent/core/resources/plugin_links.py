@@ -25,10 +25,7 @@ class PluginLinks(Resource):
     """
 
     directory: str
-
-    @property
-    def key(self) -> str:
-        return f"links {CNI_PLUGINS}"
+    key = f"links {CNI_PLUGINS}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         missing = await self._missing(host)

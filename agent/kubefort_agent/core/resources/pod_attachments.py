@@ -51,10 +51,7 @@ class PodBridge(Resource):
     """The bridge of the running pods: it is up, has their gateway address and their route, and has their devices."""
 
     check_interval_s: ClassVar[float] = 45.0  # the kernel reports most changes at once
-
-    @property
-    def key(self) -> str:
-        return "pod-bridge"
+    key = "pod-bridge"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         if not (pods := [each for each in _pods(host) if _index(each.host_devices[-1]["name"])]):
@@ -112,10 +109,7 @@ class HostPorts(Resource):
 
     plugins: str
     check_interval_s: ClassVar[float] = 45.0  # a change of the ruleset is noticed at once
-
-    @property
-    def key(self) -> str:
-        return "host-ports"
+    key = "host-ports"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         if not (pods := _with_host_ports(host)):

@@ -32,10 +32,7 @@ class ProxyMode(Resource):
 
     mode: str
     metrics: tuple[str, int]
-
-    @property
-    def key(self) -> str:
-        return "kube-proxy mode"
+    key = "kube-proxy mode"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         recorded = started_with(host, _RECORD)

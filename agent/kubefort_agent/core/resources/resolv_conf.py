@@ -46,14 +46,8 @@ class PodResolvConf(Resource):
 
     fallback: str
     cluster_dns: tuple[str, ...]
-
-    @property
-    def key(self) -> str:
-        return f"file {PATH}"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (PATH, SOURCES[0])
+    key = f"file {PATH}"
+    watched = (PATH, SOURCES[0])
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return difference(host.path(PATH), PATH, self._content(host), 0o644)

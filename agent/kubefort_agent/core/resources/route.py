@@ -68,10 +68,7 @@ class PodRoutes(Resource):
     addresses: tuple[str, ...] = ()
     use: TunnelUse = "send"
     always_tunnel: bool = False
-
-    @property
-    def key(self) -> str:
-        return "pod-routes"
+    key = "pod-routes"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         async with host.routes.lock:

@@ -26,14 +26,8 @@ class ShutdownDelay(Resource):
 
     seconds: int
     check_interval_s = 60.0
-
-    @property
-    def key(self) -> str:
-        return "shutdown delay"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (PATH,)
+    key = "shutdown delay"
+    watched = (PATH,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return difference(host.path(PATH), PATH, self._content(host), 0o644)

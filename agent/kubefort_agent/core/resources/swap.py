@@ -16,13 +16,8 @@ FSTAB = Path("/etc/fstab")
 class NoSwap(Resource):
     """Disables swap now and at boot, by commenting out fstab entries and masking systemd swap units."""
 
-    @property
-    def key(self) -> str:
-        return "swap"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (FSTAB,)
+    key = "swap"
+    watched = (FSTAB,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         lines = [f"swap {area}: is in use, expected off" for area in swap.areas(host.root)]

@@ -23,6 +23,7 @@ class Sysctl(Resource):
 
     name: str
     value: str
+    watched = (PATH,)
 
     @property
     def key(self) -> str:
@@ -31,10 +32,6 @@ class Sysctl(Resource):
     @property
     def line(self) -> str:
         return f"{self.name} = {self.value}"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (PATH,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         lines = []

@@ -36,10 +36,7 @@ class UpdatedPackages(Resource):
 
     request: RebootSpec
     family: str
-
-    @property
-    def key(self) -> str:
-        return "package update"
+    key = "package update"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         directory = host.path(os_update.DIRECTORY)
@@ -71,10 +68,7 @@ class Rebooted(Resource):
 
     request: RebootSpec
     stopped: tuple[tuple[Resource, ...], ...] = ()
-
-    @property
-    def key(self) -> str:
-        return "reboot"
+    key = "reboot"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         if boot.boot_id(host.root) != self.request.boot_id:

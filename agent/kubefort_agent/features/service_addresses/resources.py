@@ -132,9 +132,7 @@ def _own_interface(spec: NodeSpec, root: Path) -> str:
 class ServiceAnnouncements(Resource):
     """The routes that kubefort-vip writes for the addresses of BGP pools. The agent only cleans up after it."""
 
-    @property
-    def key(self) -> str:
-        return "Service announcements"
+    key = "Service announcements"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return ()
@@ -151,14 +149,8 @@ class ServicesConfig(Resource):
     """/etc/kubefort/vip-services.json. The keys are read from the cached files that earlier Secret resources write."""
 
     spec: NodeSpec
-
-    @property
-    def key(self) -> str:
-        return "Service addresses"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (CONFIG_PATH,)
+    key = "Service addresses"
+    watched = (CONFIG_PATH,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         try:

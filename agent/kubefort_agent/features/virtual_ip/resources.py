@@ -143,10 +143,7 @@ class VipConfig(Resource):
 
     spec: NodeSpec
     vip: VirtualIP
-
-    @property
-    def key(self) -> str:
-        return "virtual IP"
+    key = "virtual IP"
 
     @property
     def watched(self) -> tuple[Path, ...]:

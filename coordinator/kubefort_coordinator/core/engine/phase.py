@@ -83,7 +83,10 @@ class Phase(ABC):
     @property
     @abstractmethod
     def title(self) -> str:
-        """Return the line that describes the phase in progress output, in the imperative."""
+        """Return the line that describes the phase in progress output, in the imperative.
+
+        A phase whose title never varies sets a class attribute instead.
+        """
 
     @property
     def batch(self) -> tuple[str, ...]:

@@ -141,10 +141,7 @@ class CompleteBootstrap(Phase):
     """Mark the cluster as bootstrapped. Each host that enrols later gets its own join operation."""
 
     name: ClassVar[str] = COMPLETE_PHASE
-
-    @property
-    def title(self) -> str:
-        return "Mark the cluster as initialized"
+    title: ClassVar[str] = "Mark the cluster as initialized"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         # The hosts' records have the BMCs now. Another machine that joins under the same name must not inherit one.

@@ -20,10 +20,7 @@ class ApplyObjects(Phase):
     """Apply the roles, bindings and ConfigMaps that kubeadm's upload phases create."""
 
     name: ClassVar[str] = "apply-objects"
-
-    @property
-    def title(self) -> str:
-        return "Upload cluster configuration and RBAC rules"
+    title: ClassVar[str] = "Upload cluster configuration and RBAC rules"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().in_effect
@@ -49,10 +46,7 @@ class ApplyCoreComponents(Phase):
     """Install kube-proxy and CoreDNS."""
 
     name: ClassVar[str] = "apply-addons"
-
-    @property
-    def title(self) -> str:
-        return "Install kube-proxy and CoreDNS"
+    title: ClassVar[str] = "Install kube-proxy and CoreDNS"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted = addon_objects(coordinator.records.require_cluster().in_effect, coordinator.publisher.artifacts())

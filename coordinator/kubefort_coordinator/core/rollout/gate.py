@@ -36,15 +36,12 @@ class CheckCluster(Phase):
 
     ignored: tuple[GateName, ...] = ()
     name: ClassVar[str] = "check-cluster"
+    title: ClassVar[str] = "Check the health of hosts, nodes and etcd"
     deadline: ClassVar[float] = 120.0
     timeout_hint: ClassVar[str] = (
         "run `kfctl doctor` and fix the problem; an upgrade of Kubernetes and a reboot can skip unreachable workers "
         "with --on-unreachable=skip"
     )
-
-    @property
-    def title(self) -> str:
-        return "Check the health of hosts, nodes and etcd"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
@@ -70,10 +67,7 @@ class RecordProblems(Phase):
 
     ignored: tuple[GateName, ...] = ()
     name: ClassVar[str] = "record-health"
-
-    @property
-    def title(self) -> str:
-        return "Record the health of the cluster"
+    title: ClassVar[str] = "Record the health of the cluster"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = await health_gates.measure_problems(coordinator, self.ignored)

@@ -127,12 +127,9 @@ class SwitchAddresses(Phase):
 
     arguments: RelocateArguments
     name: ClassVar[str] = "switch-addresses"
+    title: ClassVar[str] = "Wait for the hosts, and switch to their new addresses"
     deadline: ClassVar[float] = 86400.0
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Wait for the hosts, and switch to their new addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if missing := _missing(self.arguments, coordinator):  # this runs whenever a host connects, so do not plan yet
@@ -160,10 +157,7 @@ class WaitForVirtualIP(Phase):
     """Wait until a host holds the virtual IP, so that the endpoint works when the command returns."""
 
     name: ClassVar[str] = "wait-for-vip"
-
-    @property
-    def title(self) -> str:
-        return "Wait for a host to hold the virtual IP"
+    title: ClassVar[str] = "Wait for a host to hold the virtual IP"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.require_cluster().announces_vip:

@@ -54,10 +54,7 @@ class KeepKubeletSettings(Phase):
     common: Mapping[str, object] = field(default_factory=dict)
     mirrored: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     name: ClassVar[str] = "keep-kubelet-settings"
-
-    @property
-    def title(self) -> str:
-        return "Read the kubelet settings of each host"
+    title: ClassVar[str] = "Read the kubelet settings of each host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = {}
@@ -112,10 +109,7 @@ class MarkAdopted(Phase):
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "mark-adopted"
-
-    @property
-    def title(self) -> str:
-        return "Mark the hosts as existing nodes"
+    title: ClassVar[str] = "Mark the hosts as existing nodes"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         with coordinator.publisher.transaction():
@@ -130,10 +124,7 @@ class CompareHosts(Phase):
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "compare-hosts"
-
-    @property
-    def title(self) -> str:
-        return "Compare the hosts with the desired state"
+    title: ClassVar[str] = "Compare the hosts with the desired state"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = [coordinator.records.require_host(name) for name in self.hosts]
@@ -161,10 +152,7 @@ class CheckForLosses(Phase):
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "check-for-losses"
-
-    @property
-    def title(self) -> str:
-        return "Check that the hosts would lose no setting"
+    title: ClassVar[str] = "Check that the hosts would lose no setting"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async def ask(name: str) -> tuple[Check, ...]:

@@ -117,10 +117,7 @@ class CreateSnapshotKey(Phase):
     """Add a key. If a crash repeats this phase, it adds another one, which does no harm."""
 
     name: ClassVar[str] = "create-snapshot-key"
-
-    @property
-    def title(self) -> str:
-        return "Create the key for future etcd snapshots"
+    title: ClassVar[str] = "Create the key for future etcd snapshots"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.pki.rotate_snapshot_key()

@@ -28,11 +28,8 @@ class SaveSnapshot(Phase):
     snapshot: str = ""
     series: str = retention.MANUAL
     name: ClassVar[str] = "save-snapshot"
+    title: ClassVar[str] = "Save and verify an etcd snapshot"
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Save and verify an etcd snapshot"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not self.snapshot or all(each.name != self.snapshot for each in SNAPSHOT_TABLE.all(coordinator.records)):
@@ -66,10 +63,7 @@ class CopySnapshots(Phase):
     """
 
     name: ClassVar[str] = "copy-snapshots"
-
-    @property
-    def title(self) -> str:
-        return "Copy snapshots to the control-plane hosts"
+    title: ClassVar[str] = "Copy snapshots to the control-plane hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         warnings = []
@@ -100,11 +94,8 @@ class UploadSnapshots(Phase):
     """Upload snapshots to S3. A failure only warns, so it blocks no snapshot or upgrade. The next run retries."""
 
     name: ClassVar[str] = "upload-snapshots"
+    title: ClassVar[str] = "Upload snapshots to S3"
     deadline: ClassVar[float] = 3600.0
-
-    @property
-    def title(self) -> str:
-        return "Upload snapshots to S3"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         try:
@@ -182,11 +173,8 @@ class SnapshotEtcd(Phase):
     """Save a snapshot of etcd before the upgrade, for disaster recovery."""
 
     name: ClassVar[str] = "snapshot-etcd"
+    title: ClassVar[str] = "Save and verify an etcd snapshot"
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Save and verify an etcd snapshot"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         plan = plan_of(coordinator)

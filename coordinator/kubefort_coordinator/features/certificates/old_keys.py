@@ -21,11 +21,8 @@ class ReencryptSecrets(Phase):
     """Rewrite every Secret, which encrypts it with the current key."""
 
     name: ClassVar[str] = "reencrypt-secrets"
+    title: ClassVar[str] = "Re-encrypt all Secrets with the new key"
     deadline: ClassVar[float] = 14400.0
-
-    @property
-    def title(self) -> str:
-        return "Re-encrypt all Secrets with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -49,10 +46,7 @@ class DropOldCAs(Phase):
     """Make aggregated API servers trust only the new CAs. kube-apiserver only ever adds CAs to this ConfigMap."""
 
     name: ClassVar[str] = "drop-old-cas"
-
-    @property
-    def title(self) -> str:
-        return "Remove the old CAs from extension-apiserver-authentication"
+    title: ClassVar[str] = "Remove the old CAs from extension-apiserver-authentication"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         fields: tuple[tuple[str, Literal["kubernetes", "front-proxy"]], ...] = (

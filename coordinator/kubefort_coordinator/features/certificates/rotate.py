@@ -276,10 +276,7 @@ class CompleteRotation(Phase):
     """Make the new key versions current. The old keys stay on the coordinator's disk, but are no longer trusted."""
 
     name: ClassVar[str] = "complete-rotation"
-
-    @property
-    def title(self) -> str:
-        return "Complete the key rotation"
+    title: ClassVar[str] = "Complete the key rotation"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()

@@ -36,10 +36,7 @@ class CreateCA(Phase):
     """Start a rotation, unless an earlier operation left one unfinished."""
 
     name: ClassVar[str] = "create-fleet-ca"
-
-    @property
-    def title(self) -> str:
-        return "Create the new fleet CA"
+    title: ClassVar[str] = "Create the new fleet CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         records = coordinator.records
@@ -76,10 +73,7 @@ class ReissueRequester(Phase):
     """Wait for the kfctl that started the operation, so that a rotation cannot lock every administrator out."""
 
     name: ClassVar[str] = "reissue-requester"
-
-    @property
-    def title(self) -> str:
-        return "Reissue your operator certificate"
+    title: ClassVar[str] = "Reissue your operator certificate"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         records, record = coordinator.records, coordinator.records.fleet_ca()
@@ -94,10 +88,7 @@ class ReissueRequester(Phase):
 @dataclass(frozen=True)
 class ReissueHosts(Phase):
     name: ClassVar[str] = "reissue-hosts"
-
-    @property
-    def title(self) -> str:
-        return "Give every host the new CA, and a certificate for a new key"
+    title: ClassVar[str] = "Give every host the new CA, and a certificate for a new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if waiting := _with_old_keys(coordinator):
@@ -112,10 +103,7 @@ class RetireOldCA(Phase):
     """Switch the server certificate, and revoke the old keys and the join tokens, in one transaction."""
 
     name: ClassVar[str] = "retire-fleet-ca"
-
-    @property
-    def title(self) -> str:
-        return "Reissue the coordinator's certificate and retire the old CA"
+    title: ClassVar[str] = "Reissue the coordinator's certificate and retire the old CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         records, record = coordinator.records, coordinator.records.fleet_ca()
@@ -151,10 +139,7 @@ class RetireOldCA(Phase):
 @dataclass(frozen=True)
 class DropOldCA(Phase):
     name: ClassVar[str] = "drop-fleet-ca"
-
-    @property
-    def title(self) -> str:
-        return "Remove the old CA from every host"
+    title: ClassVar[str] = "Remove the old CA from every host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted = fleet_ca.digest(coordinator.pki.fleet_bundle)

@@ -43,10 +43,7 @@ class PublishCABundle(Phase):
     """Wait until the controller manager has published the CA bundle, which pods mount, to every namespace."""
 
     name: ClassVar[str] = "publish-ca-bundle"
-
-    @property
-    def title(self) -> str:
-        return "Wait for the CA bundle to reach every namespace"
+    title: ClassVar[str] = "Wait for the CA bundle to reach every namespace"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted = coordinator.credentials.ca("kubernetes").certificate
@@ -69,11 +66,8 @@ class RestartPods(Phase):
     """Restart each workload with its own update strategy, because pods load the CA bundle only at startup."""
 
     name: ClassVar[str] = "restart-pods"
+    title: ClassVar[str] = "Restart workloads that use the API so that they trust the new CA"
     deadline: ClassVar[float] = 14400.0
-
-    @property
-    def title(self) -> str:
-        return "Restart workloads that use the API so that they trust the new CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -100,10 +94,7 @@ class RenewTokens(Phase):
     """Clear the token in each service account Secret, so that the controller manager issues a new one."""
 
     name: ClassVar[str] = "renew-tokens"
-
-    @property
-    def title(self) -> str:
-        return "Reissue service account token Secrets with the new key"
+    title: ClassVar[str] = "Reissue service account token Secrets with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation, kubernetes = coordinator.records.require_cluster().rotation, coordinator.kubernetes()
@@ -127,11 +118,8 @@ class AwaitTokens(Phase):
 
     seconds: float = 0.0
     name: ClassVar[str] = "await-tokens"
+    title: ClassVar[str] = "Wait for pods to get tokens signed with the new key"
     deadline: ClassVar[float] = 30 * 86400.0
-
-    @property
-    def title(self) -> str:
-        return "Wait for pods to get tokens signed with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         rotation = coordinator.records.require_cluster().rotation

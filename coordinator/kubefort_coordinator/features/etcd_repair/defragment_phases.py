@@ -29,10 +29,7 @@ class CompactEtcd(Phase):
     """Discard the history of every key. If the database is full, report the most numerous resources."""
 
     name: ClassVar[str] = "compact-etcd"
-
-    @property
-    def title(self) -> str:
-        return "Compact the etcd revision history"
+    title: ClassVar[str] = "Compact the etcd revision history"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
@@ -47,12 +44,9 @@ class DefragmentEtcd(Phase):
     """Defragment one member at a time, the leader last, while the others keep quorum."""
 
     name: ClassVar[str] = "defragment-etcd"
+    title: ClassVar[str] = "Defragment the etcd members one at a time"
     deadline: ClassVar[float] = 3600.0
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Defragment the etcd members one at a time"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:
@@ -92,10 +86,7 @@ class ClearAlarm(Phase):
     """Clear the NOSPACE alarm. It returns if the live data exceeds the quota, which the agents warn about."""
 
     name: ClassVar[str] = "clear-alarm"
-
-    @property
-    def title(self) -> str:
-        return "Clear the etcd NOSPACE alarm"
+    title: ClassVar[str] = "Clear the etcd NOSPACE alarm"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as etcd:

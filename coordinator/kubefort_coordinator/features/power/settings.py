@@ -27,10 +27,7 @@ class RecordPowerSettings(Phase):
 
     arguments: PowerSettingsArguments = field(kw_only=True)
     name: ClassVar[str] = "record-power-settings"
-
-    @property
-    def title(self) -> str:
-        return "Record the settings on the coordinator"
+    title: ClassVar[str] = "Record the settings on the coordinator"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         stored_files.require_of_bmcs(coordinator, self.arguments.bmcs.values())

@@ -210,12 +210,9 @@ class CheckAddresses(_EndpointPhase):
     """Before anything changes, check that the virtual IP is free and that the endpoint leads to this cluster."""
 
     name: ClassVar[str] = "check-addresses"
+    title: ClassVar[str] = "Check the new addresses"
     deadline: ClassVar[float] = 120.0
     timeout_hint: ClassVar[str] = "nothing was changed; run `kfctl doctor`, fix the problem, and re-run the command"
-
-    @property
-    def title(self) -> str:
-        return "Check the new addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         new, found = requested(coordinator, self.arguments), list[preflight.Found]()
@@ -251,11 +248,8 @@ class AddEndpointSANs(_EndpointPhase):
     """
 
     name: ClassVar[str] = "add-endpoint-sans"
+    title: ClassVar[str] = "Add the endpoint addresses to the API server certificates"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Add the endpoint addresses to the API server certificates"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -401,10 +395,7 @@ class SwitchEndpoint(_EndpointPhase):
     """Record the new settings, which all that the hosts derive from them follows. The old endpoint keeps working."""
 
     name: ClassVar[str] = "switch-endpoint"
-
-    @property
-    def title(self) -> str:
-        return "Switch every kubelet to the new API endpoint"
+    title: ClassVar[str] = "Switch every kubelet to the new API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         _serve(coordinator, requested(coordinator, self.arguments))
@@ -417,13 +408,10 @@ class WaitForKubeProxy(Phase):
     """Wait until the kube-proxy DaemonSet has rolled out on every node."""
 
     name: ClassVar[str] = "wait-for-kube-proxy"
+    title: ClassVar[str] = "Wait for kube-proxy to roll out"
     timeout_hint: ClassVar[str] = (
         "run `kfctl doctor`; a node that is off holds up the rollout, so start or remove it, then re-run the command"
     )
-
-    @property
-    def title(self) -> str:
-        return "Wait for kube-proxy to roll out"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         proxy = await coordinator.kubernetes().get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
@@ -435,10 +423,7 @@ class StopOldEndpoint(_EndpointPhase):
     """Stop the load balancers and release the virtual IPs that the cluster settings no longer include."""
 
     name: ClassVar[str] = "stop-old-endpoint"
-
-    @property
-    def title(self) -> str:
-        return "Stop serving the old API endpoint"
+    title: ClassVar[str] = "Stop serving the old API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         arguments, hosts = self.arguments, coordinator.hosts.members()

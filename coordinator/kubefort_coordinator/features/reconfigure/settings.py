@@ -282,10 +282,7 @@ class CheckBgp(Phase):
 
     arguments: ConfigureArguments = field(kw_only=True)
     name: ClassVar[str] = "check-bgp"
-
-    @property
-    def title(self) -> str:
-        return "Check that the hosts can run BIRD"
+    title: ClassVar[str] = "Check that the hosts can run BIRD"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         new = with_fields(coordinator.records.require_cluster().cluster, self.arguments.fields).bgp
@@ -428,10 +425,7 @@ class RepairMembers(Phase):
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
     fields: Mapping[str, object] = field(default_factory=dict)
     name: ClassVar[str] = "repair-members"
-
-    @property
-    def title(self) -> str:
-        return "Check for etcd members that need the new settings to start"
+    title: ClassVar[str] = "Check for etcd members that need the new settings to start"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not _exited_without_quorum(coordinator):
@@ -499,10 +493,7 @@ class RemoveCoreComponents(Phase):
 
     fields: Mapping[str, object] = field(default_factory=dict)
     name: ClassVar[str] = "remove-addons"
-
-    @property
-    def title(self) -> str:
-        return "Remove the add-ons that are turned off"
+    title: ClassVar[str] = "Remove the add-ons that are turned off"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         old = coordinator.records.require_cluster().cluster

@@ -47,10 +47,7 @@ class HoldTunnel(_ChangeTunnel):
 
     fields: Mapping[str, object] = field(default_factory=dict)
     name: ClassVar[str] = "hold-tunnel"
-
-    @property
-    def title(self) -> str:
-        return "Keep pods connected while the BGP settings change"
+    title: ClassVar[str] = "Keep pods connected while the BGP settings change"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
@@ -64,10 +61,7 @@ class ReleaseTunnel(_ChangeTunnel):
     """End `HoldTunnel`, unless a skipped host still has the old setting."""
 
     name: ClassVar[str] = "release-tunnel"
-
-    @property
-    def title(self) -> str:
-        return "Route pod traffic as the BGP settings say"
+    title: ClassVar[str] = "Route pod traffic as the BGP settings say"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()

@@ -25,11 +25,8 @@ class StartCoordinators(Phase):
     """Copy the bundles to every control-plane host, start a standby coordinator there, and wait for a healthy etcd."""
 
     name: ClassVar[str] = "start-coordinators"
+    title: ClassVar[str] = "Copy the bundles and start a coordinator on every control-plane host"
     deadline: ClassVar[float] = 1800.0
-
-    @property
-    def title(self) -> str:
-        return "Copy the bundles and start a coordinator on every control-plane host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not coordinator.records.require_cluster().store_epoch:
@@ -73,10 +70,7 @@ class ChooseStoreAutomatically(Phase):
     """Record the setting. `replicas` follows it."""
 
     name: ClassVar[str] = "choose-store-automatically"
-
-    @property
-    def title(self) -> str:
-        return "Let the number of control-plane hosts decide the store"
+    title: ClassVar[str] = "Let the number of control-plane hosts decide the store"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         cluster = coordinator.records.require_cluster().cluster
@@ -112,10 +106,7 @@ class LeaveEtcd(Phase):
     """Continue as the only coordinator, without changing the cluster's `store` setting."""
 
     name: ClassVar[str] = "leave-etcd"
-
-    @property
-    def title(self) -> str:
-        return "Switch to a single coordinator"
+    title: ClassVar[str] = "Switch to a single coordinator"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind == "etcd":
@@ -130,10 +121,7 @@ class DeleteOldState(Phase):
     """Delete the coordinator state that a restore brought back."""
 
     name: ClassVar[str] = "delete-old-state"
-
-    @property
-    def title(self) -> str:
-        return "Delete the old coordinator state from etcd"
+    title: ClassVar[str] = "Delete the old coordinator state from etcd"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         await delete_old_state(coordinator)
@@ -145,11 +133,8 @@ class ReturnToEtcd(Phase):
     """Undo LeaveEtcd. If a control-plane host is missing, leave that to `replicas`."""
 
     name: ClassVar[str] = "return-to-etcd"
+    title: ClassVar[str] = "Start a coordinator on every control-plane host again"
     deadline: ClassVar[float] = StartCoordinators.deadline
-
-    @property
-    def title(self) -> str:
-        return "Start a coordinator on every control-plane host again"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.store_kind == "etcd":

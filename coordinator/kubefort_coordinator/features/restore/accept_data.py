@@ -21,10 +21,7 @@ class AcceptData(Phase):
     """Take etcd's data for the cluster's, and restart the kubelets, which have cached newer objects."""
 
     name: ClassVar[str] = "accept-data"
-
-    @property
-    def title(self) -> str:
-        return "Accept the data in etcd, and restart the kubelets"
+    title: ClassVar[str] = "Accept the data in etcd, and restart the kubelets"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         accept_data(coordinator)

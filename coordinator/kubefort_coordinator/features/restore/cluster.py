@@ -44,10 +44,7 @@ class ReleaseLeases(Phase):
     """Delete the leases of the lost control plane before the new one reads them. Each would hold it up for 15 s."""
 
     name: ClassVar[str] = "release-leases"
-
-    @property
-    def title(self) -> str:
-        return "Release the leases of the lost control plane"
+    title: ClassVar[str] = "Release the leases of the lost control plane"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         async with coordinator.etcd() as client:

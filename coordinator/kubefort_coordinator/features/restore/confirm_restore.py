@@ -24,10 +24,7 @@ class ConfirmRestore(Phase):
     """Let the scheduler and the controllers act again. A host that was revoked since may know the Service key."""
 
     name: ClassVar[str] = "confirm-restore"
-
-    @property
-    def title(self) -> str:
-        return "Allow automatic snapshots, repairs and reboots again"
+    title: ClassVar[str] = "Allow automatic snapshots, repairs and reboots again"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
@@ -42,10 +39,7 @@ class ConfirmOperators(Phase):
     """End the time in which only root acts. The restore of a whole cluster leaves this to a command of its own."""
 
     name: ClassVar[str] = "confirm-operators"
-
-    @property
-    def title(self) -> str:
-        return "Give the operators their roles again"
+    title: ClassVar[str] = "Give the operators their roles again"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.publisher.update_cluster(operators_unconfirmed=False)

@@ -120,11 +120,8 @@ class SaveCurrentData(Phase):
     """Save a snapshot of the data that the restore discards. etcd may be broken, so a failure only warns."""
 
     name: ClassVar[str] = "save-current-data"
+    title: ClassVar[str] = "Save a snapshot of the current data"
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Save a snapshot of the current data"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         try:
@@ -140,11 +137,8 @@ class RequireLostQuorum(Phase):
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "require-lost-quorum"
+    title: ClassVar[str] = "Verify that etcd has lost quorum"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Verify that etcd has lost quorum"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if _is_replaced(coordinator) or not coordinator.hosts.control_planes("etcd"):
@@ -286,10 +280,7 @@ class ReportOldNodes(Phase):
     """Name the Node objects that the restore put back into an earlier state. They may not be Kubefort's to change."""
 
     name: ClassVar[str] = "report-old-nodes"
-
-    @property
-    def title(self) -> str:
-        return "Compare the restored nodes with the hosts"
+    title: ClassVar[str] = "Compare the restored nodes with the hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         removed, cordoned = list[str](), list[str]()

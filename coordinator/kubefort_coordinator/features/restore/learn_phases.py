@@ -39,11 +39,8 @@ class LearnKeys(Phase):
     """Fetch the keys that were rotated after the backup. A rotation that was unfinished stays unfinished."""
 
     name: ClassVar[str] = "learn-keys"
+    title: ClassVar[str] = "Fetch newer keys from the control-plane hosts"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Fetch newer keys from the control-plane hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.host and not coordinator.sessions.session(self.host).connections:

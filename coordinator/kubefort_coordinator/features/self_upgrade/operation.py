@@ -105,10 +105,7 @@ class AddPackages(Phase):
     version: str = ""
     directories: tuple[str, ...] = ()
     name: ClassVar[str] = "add-packages"
-
-    @property
-    def title(self) -> str:
-        return "Verify and store the packages"
+    title: ClassVar[str] = "Verify and store the packages"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         used = {coordinator.sessions.version_of(host.name) for host in coordinator.hosts.members()}

@@ -33,11 +33,8 @@ class SetPool(Phase):
 
     arguments: ServicePoolArguments = field(kw_only=True)
     name: ClassVar[str] = "set-pool"
+    title: ClassVar[str] = "Check and record the pools"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Check and record the pools"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         old, new = coordinator.records.require_cluster().cluster.service_load_balancer, self.arguments.pool
@@ -59,11 +56,8 @@ class UpdateServices(Phase):
     """Wait until the controller has applied the pool to the Services."""
 
     name: ClassVar[str] = "update-services"
+    title: ClassVar[str] = "Update the Services of type LoadBalancer"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Update the Services of type LoadBalancer"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():

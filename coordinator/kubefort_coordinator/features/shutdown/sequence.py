@@ -48,10 +48,7 @@ class Announce(_TimedPhase):
     """Give every host the deadline first, so that each stops by itself whatever fails afterwards."""
 
     name: ClassVar[str] = "announce-shutdown"
-
-    @property
-    def title(self) -> str:
-        return "Tell every host the deadline"
+    title: ClassVar[str] = "Tell every host the deadline"
 
     def limit(self, countdown: Countdown) -> float:
         return _requested(countdown) + min(ANSWER_S, (countdown.limit("prepare") - _requested(countdown)) / 3)
@@ -65,10 +62,7 @@ class SaveSnapshot(_TimedPhase):
     """Save a snapshot on this host. It gets one attempt, because the applications need the time."""
 
     name: ClassVar[str] = "save-snapshot"
-
-    @property
-    def title(self) -> str:
-        return "Save and verify an etcd snapshot"
+    title: ClassVar[str] = "Save and verify an etcd snapshot"
 
     def limit(self, countdown: Countdown) -> float:
         return countdown.limit("prepare")

@@ -33,11 +33,8 @@ class AcceptNewKey(Phase):
     """Distribute the new key before any host uses it. If it is the first key, advertisements stay unsigned for now."""
 
     name: ClassVar[str] = "accept-new-key"
+    title: ClassVar[str] = "Distribute the new VRRP key to every control-plane host"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Distribute the new VRRP key to every control-plane host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -58,11 +55,8 @@ class SendNewKey(Phase):
     """Sign advertisements with the new key on every host. Both keys are still accepted."""
 
     name: ClassVar[str] = "send-new-key"
+    title: ClassVar[str] = "Sign VRRP advertisements with the new key"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Sign VRRP advertisements with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -79,11 +73,8 @@ class DropOldKeys(Phase):
     """Accept only advertisements that are signed with the new key."""
 
     name: ClassVar[str] = "drop-old-keys"
+    title: ClassVar[str] = "Remove the old VRRP keys"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Remove the old VRRP keys"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -120,11 +111,8 @@ class AcceptServiceKey(Phase):
     """Distribute the next key. An interrupted rotation continues with the key that it had."""
 
     name: ClassVar[str] = "accept-service-key"
+    title: ClassVar[str] = "Distribute the new key for Service addresses"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Distribute the new key for Service addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -140,11 +128,8 @@ class SendServiceKey(Phase):
     """Sign with the new key. Both keys are still accepted."""
 
     name: ClassVar[str] = "send-service-key"
+    title: ClassVar[str] = "Sign the advertisements of Service addresses with the new key"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Sign the advertisements of Service addresses with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         keys = coordinator.records.require_cluster().service_keys
@@ -158,11 +143,8 @@ class DropServiceKey(Phase):
     """Accept only the new key."""
 
     name: ClassVar[str] = "drop-service-key"
+    title: ClassVar[str] = "Remove the old key for Service addresses"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Remove the old key for Service addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         keys = coordinator.records.require_cluster().service_keys

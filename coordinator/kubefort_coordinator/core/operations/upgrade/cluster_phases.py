@@ -154,10 +154,7 @@ class UpdateKubeProxy(Phase):
     _applied_at: list[float] = field(default_factory=list, init=False, compare=False, repr=False)
     _synced: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "update-kube-proxy"
-
-    @property
-    def title(self) -> str:
-        return "Roll out kube-proxy"
+    title: ClassVar[str] = "Roll out kube-proxy"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -200,10 +197,7 @@ class CompleteUpgrade(Phase):
     """
 
     name: ClassVar[str] = "complete-upgrade"
-
-    @property
-    def title(self) -> str:
-        return "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
+    title: ClassVar[str] = "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -259,10 +253,7 @@ class AdvanceEtcdSnapshot(Phase):
     """
 
     name: ClassVar[str] = "advance-etcd-snapshot"
-
-    @property
-    def title(self) -> str:
-        return "Flush v2 entries from the etcd write-ahead log for etcd 3.6"
+    title: ClassVar[str] = "Flush v2 entries from the etcd write-ahead log for etcd 3.6"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         settings = coordinator.records.require_cluster().cluster.component("etcd")
