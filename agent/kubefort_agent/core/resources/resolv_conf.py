@@ -6,6 +6,7 @@ import ipaddress
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.kubeadm.addresses import parse_address
 from kubefort.system import files
 from kubefort.system.paths import CONFIG
 
@@ -45,14 +46,8 @@ class PodResolvConf(Resource):
 
     fallback: str
     cluster_dns: tuple[str, ...]
-
-    @property
-    def key(self) -> str:
-        return f"file {PATH}"
-
-    @property
-    def watched(self) -> tuple[Path, ...]:
-        return (PATH, SOURCES[0])
+    key = f"file {PATH}"
+    watched = (PATH, SOURCES[0])
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return difference(host.path(PATH), PATH, self._content(host), 0o644)
@@ -85,9 +80,8 @@ class PodResolvConf(Resource):
 
     def _is_usable(self, server: str) -> bool:
         """In a pod, a loopback or unspecified address is the pod itself, and the host's links do not exist."""
-        try:
-            address = ipaddress.ip_address(server)
-        except ValueError:
+        address = parse_address(server)
+        if address is None:
             return False
         if isinstance(address, ipaddress.IPv6Address):
             if address.is_link_local or address.scope_id:  # IPv4 link-local is routed: clouds serve DNS there

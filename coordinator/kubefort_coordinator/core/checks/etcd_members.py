@@ -17,7 +17,8 @@ from kubefort_coordinator.core.clients.etcd.client import EtcdClient, Member
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, stop_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.version_overrides import source
-from kubefort_coordinator.core.state.records import HostRecord, Records
+from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 def peer_url(host: HostRecord) -> str:
@@ -44,8 +45,7 @@ async def list_members(etcd: EtcdClient, records: Records) -> tuple[Member, ...]
 
 def failure(coordinator: Coordinator, host: str, component: str = "etcd") -> Condition | None:
     """Return the condition of a component if the host's agent reports that it has failed."""
-    session = coordinator.sessions.session(host)
-    found = session.status.condition(component) if session.status and session.connections else None
+    found = coordinator.sessions.condition_of(host, component)
     return found if found and found.failed else None
 
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model.spec import VipKey
-from kubefort.model.vip import VipStatus
-from kubefort.model.vip_status import status_of
+from kubefort.model.vip import VipStatus, status_of
 
 from kubefort_coordinator.core.checks.bgp_peers import not_established
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 KEY_IDS = 255
 
@@ -24,8 +23,8 @@ def candidates(coordinator: Coordinator) -> list[HostRecord]:
 
 def reported(coordinator: Coordinator, name: str) -> VipStatus | None:
     """Return the last status of kubefort-vip on a host; None if the host is disconnected or it does not respond."""
-    session = coordinator.sessions.session(name)
-    return status_of(session.status.vip) if session.connections > 0 and session.status is not None else None
+    status = coordinator.sessions.status_of(name)
+    return status_of(status.vip) if status else None
 
 
 def holders(coordinator: Coordinator) -> list[str]:

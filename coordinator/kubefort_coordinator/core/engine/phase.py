@@ -83,7 +83,10 @@ class Phase(ABC):
     @property
     @abstractmethod
     def title(self) -> str:
-        """Return the line that describes the phase in progress output, in the imperative."""
+        """Return the line that describes the phase in progress output, in the imperative.
+
+        A phase whose title never varies sets a class attribute instead.
+        """
 
     @property
     def batch(self) -> tuple[str, ...]:
@@ -96,7 +99,7 @@ class Phase(ABC):
 
     def operation_id(self, coordinator: Coordinator) -> str:
         """Return the ID of the operation that is running this phase, for a hint."""
-        running = (each.state for each in coordinator.records.operations() if each.state.status == "running")
+        running = (each.state for each in coordinator.records.running())
         own = (self.title, "running")
         return next((each.id for each in running if any((p.title, p.status) == own for p in each.phases)), "ID")
 

@@ -15,7 +15,7 @@ from kubefort_coordinator.core.phases.control_plane import JoinEtcd, StartContro
 from kubefort_coordinator.core.phases.hosts import PrepareHosts
 from kubefort_coordinator.core.phases.nodes import RegisterNode, RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyObjects
-from kubefort_coordinator.core.state.records import OperationRecord
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 YIELDS_AFTER_S = 300.0
 """Seconds from its first start for which a worker's join can keep an upgrade or a rollout from starting."""
@@ -43,7 +43,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
 def check(arguments: JoinArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the host is unknown, or no cluster exists or is being bootstrapped."""
     coordinator.records.require_host(arguments.host)
-    running = [each.state.kind for each in coordinator.records.operations() if each.state.status == "running"]
+    running = [each.state.kind for each in coordinator.records.running()]
     if "bootstrap" not in running:
         coordinator.records.require_bootstrapped_cluster()
 

@@ -15,7 +15,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.state.records import Cordon, HostRecord
+from kubefort_coordinator.core.state.records.documents import Cordon, HostRecord
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -170,9 +170,7 @@ def orphaned(coordinator: Coordinator) -> list[str]:
 def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
     if coordinator.records.is_unconfirmed():
         return []
-    busy = {
-        name for record in coordinator.records.operations() if record.state.status == "running" for name in record.hosts
-    }
+    busy = {name for record in coordinator.records.running() for name in record.hosts}
     return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy]
 
 

@@ -18,7 +18,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of, reaches
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases.control_plane import POLL_INTERVAL_S
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 
 @dataclass(frozen=True)
@@ -141,10 +141,7 @@ class CompleteBootstrap(Phase):
     """Mark the cluster as bootstrapped. Each host that enrols later gets its own join operation."""
 
     name: ClassVar[str] = COMPLETE_PHASE
-
-    @property
-    def title(self) -> str:
-        return "Mark the cluster as initialized"
+    title: ClassVar[str] = "Mark the cluster as initialized"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         # The hosts' records have the BMCs now. Another machine that joins under the same name must not inherit one.

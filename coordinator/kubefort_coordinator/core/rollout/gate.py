@@ -12,6 +12,7 @@ from kubefort.errors import Unavailable
 from kubefort.model import windows
 from kubefort.model.operation import GateName, GateSettings
 from kubefort.model.phases import GATE
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import health_gates, host_health
@@ -19,8 +20,7 @@ from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases import cordon
-from kubefort_coordinator.core.state.records import HealthBaseline, OperationRecord
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperationRecord
 
 POLL_INTERVAL_S = 2.0
 INITIAL_POLL_INTERVAL_S = 0.5
@@ -36,15 +36,12 @@ class CheckCluster(Phase):
 
     ignored: tuple[GateName, ...] = ()
     name: ClassVar[str] = "check-cluster"
+    title: ClassVar[str] = "Check the health of hosts, nodes and etcd"
     deadline: ClassVar[float] = 120.0
     timeout_hint: ClassVar[str] = (
         "run `kfctl doctor` and fix the problem; an upgrade of Kubernetes and a reboot can skip unreachable workers "
         "with --on-unreachable=skip"
     )
-
-    @property
-    def title(self) -> str:
-        return "Check the health of hosts, nodes and etcd"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         hosts = [] if "nodes" in self.ignored else health_gates.participants(coordinator)
@@ -70,10 +67,7 @@ class RecordProblems(Phase):
 
     ignored: tuple[GateName, ...] = ()
     name: ClassVar[str] = "record-health"
-
-    @property
-    def title(self) -> str:
-        return "Record the health of the cluster"
+    title: ClassVar[str] = "Record the health of the cluster"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         found = await health_gates.measure_problems(coordinator, self.ignored)
@@ -84,7 +78,7 @@ class RecordProblems(Phase):
 
 def _running_rollout(coordinator: Coordinator) -> OperationRecord:
     """Return the running operation that has the phase RecordProblems. Two rollouts never run at the same time."""
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return next(each for each in running if any(phase.name == RecordProblems.name for phase in each.state.phases))
 
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.config import validation
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.kubeadm.addresses import canonical, host_port, network_of, public_port, split_endpoint
+from kubefort.kubeadm.addresses import canonical, host_port, network_of, parse_address, public_port, split_endpoint
 from kubefort.model.cluster import CONTROL_PLANE, Cluster
 from kubefort.model.operation import RelocateArguments
 from kubefort.model.service_addresses import parse_range
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import replication, vip
@@ -24,8 +24,7 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
-from kubefort_coordinator.core.state.records import HostRecord, Settings
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import HostRecord, Settings
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import InstallAddon
 from kubefort_coordinator.features.address_changes import host_addresses
@@ -70,7 +69,7 @@ def _settings(arguments: RelocateArguments, cluster: Cluster) -> Cluster:
             raise InvalidInput("cannot set --service-addresses: the cluster has no serviceLoadBalancer", hint)
         cluster = replace(cluster, service_load_balancer=pool.with_layer2(arguments.service_addresses))
     if arguments.endpoint:
-        has_port = validation.address(arguments.endpoint) is None and ":" in arguments.endpoint
+        has_port = parse_address(arguments.endpoint) is None and ":" in arguments.endpoint
         endpoint = arguments.endpoint if has_port else host_port(arguments.endpoint, public_port(cluster))
         cluster = replace(cluster, endpoint=endpoint)
     return cluster
@@ -128,12 +127,9 @@ class SwitchAddresses(Phase):
 
     arguments: RelocateArguments
     name: ClassVar[str] = "switch-addresses"
+    title: ClassVar[str] = "Wait for the hosts, and switch to their new addresses"
     deadline: ClassVar[float] = 86400.0
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Wait for the hosts, and switch to their new addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if missing := _missing(self.arguments, coordinator):  # this runs whenever a host connects, so do not plan yet
@@ -161,10 +157,7 @@ class WaitForVirtualIP(Phase):
     """Wait until a host holds the virtual IP, so that the endpoint works when the command returns."""
 
     name: ClassVar[str] = "wait-for-vip"
-
-    @property
-    def title(self) -> str:
-        return "Wait for a host to hold the virtual IP"
+    title: ClassVar[str] = "Wait for a host to hold the virtual IP"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.require_cluster().announces_vip:
@@ -195,7 +188,7 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
 def check(arguments: RelocateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused for what is already known not to work."""
     coordinator.records.require_bootstrapped_cluster()
-    if validation.address(arguments.address) is None:
+    if parse_address(arguments.address) is None:
         raise InvalidInput(f'"{arguments.address}" is not an IP address')
     for name in (*arguments.skipped, *arguments.addresses):
         coordinator.records.require_host(name)
@@ -224,7 +217,7 @@ def warnings(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[st
     name = split_endpoint(plan.cluster.endpoint)[0]
     if plan.cluster.endpoint != old.endpoint:
         found.append(f"the endpoint becomes {plan.cluster.endpoint}: kubeconfigs on other machines need the new server")
-    if validation.address(name) is None or old.load_balancer == "external":
+    if parse_address(name) is None or old.load_balancer == "external":
         found.append(f"make sure that {name} leads to the new addresses")
     facts = filter(None, (coordinator.sessions.facts_of(host.name) for host in plan.moved))
     networks, pool = {network for each in facts for network in each.networks}, plan.cluster.service_load_balancer

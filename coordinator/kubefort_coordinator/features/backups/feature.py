@@ -11,6 +11,7 @@ from typing import Any
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.operation import ResetArguments, UpgradeArguments
 from kubefort.model.overview import Overview, SnapshotOverview
+from kubefort.model.text import format_names
 from kubefort.system.paths import SNAPSHOTS
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
@@ -22,22 +23,20 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.state.records import HostRecord
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.backups import (
     backup_coverage,
     etcd_data,
-    rotate_snapshot_key,
     snapshots,
 )
-from kubefort_coordinator.features.backups.operations import DELETE, FETCH, SAVE, VERIFY
+from kubefort_coordinator.features.backups.operations import DELETE, FETCH, ROTATE_KEY, SAVE, VERIFY
 from kubefort_coordinator.features.backups.phases import SnapshotEtcd, replication_phases
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.schedule import due
 
 
 class Backups(Feature):
-    operations = (SAVE, VERIFY, FETCH, DELETE, rotate_snapshot_key.OPERATION_TYPE)
+    operations = (SAVE, VERIFY, FETCH, DELETE, ROTATE_KEY)
     schedule = {SAVE.name: due}
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:

@@ -1,6 +1,9 @@
-"""Operations that save, verify, fetch and delete etcd snapshots."""
+"""Operations that save, verify, fetch and delete etcd snapshots, and that rotate their encryption key."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.etcd_operation import (
@@ -9,10 +12,11 @@ from kubefort.model.etcd_operation import (
     SnapshotArguments,
     VerifySnapshotArguments,
 )
+from kubefort.model.operation import RotateSnapshotKeyArguments
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType, checked_by_phases
-from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.features.backups import retention, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.phases import (
     DeleteSnapshot,
@@ -52,7 +56,6 @@ SAVE = OperationType(
     name="etcd-snapshot",
     arguments=SnapshotArguments,
     title=lambda arguments: f"{'Import' if arguments.file else 'Save'} etcd snapshot {arguments.name}".strip(),
-    hosts=lambda arguments: (),
     phases=_phases,
     check=check,
     # A request without a name asks for the data of now, which the stopped operation may not save again.
@@ -64,7 +67,6 @@ VERIFY = OperationType(
     name="etcd-snapshot-verify",
     arguments=VerifySnapshotArguments,
     title=lambda arguments: f"Verify etcd snapshot {arguments.name}",
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: (VerifySnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: _exists(arguments.name, coordinator),
 )
@@ -80,7 +82,6 @@ FETCH = OperationType(
     name="etcd-snapshot-fetch",
     arguments=FetchSnapshotArguments,
     title=lambda arguments: f"Fetch etcd snapshot {arguments.name}".strip() + " from S3",
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: (FetchSnapshot(snapshot=arguments.name),),
     check=lambda arguments, coordinator: check(SnapshotArguments(), coordinator),
     live_warnings=_stored,
@@ -101,7 +102,6 @@ DELETE = OperationType(
     name="etcd-snapshot-delete",
     arguments=DeleteSnapshotArguments,
     title=lambda arguments: f"Delete etcd snapshot {arguments.name}",
-    hosts=lambda arguments: (),
     phases=lambda arguments, _: (DeleteSnapshot(snapshot=arguments.name),),
     check=_check_delete,
     resume_risk=lambda stopped, coordinator: "destructive",
@@ -110,3 +110,27 @@ DELETE = OperationType(
 
 def _exists(name: str, coordinator: Coordinator) -> None:
     require_snapshot(coordinator.records, name)
+
+
+@dataclass(frozen=True)
+class CreateSnapshotKey(Phase):
+    """Add a key. If a crash repeats this phase, it adds another one, which does no harm."""
+
+    name: ClassVar[str] = "create-snapshot-key"
+    title: ClassVar[str] = "Create the key for future etcd snapshots"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        coordinator.pki.rotate_snapshot_key()
+        coordinator.events.record("", "KeysRotated", "rotated the key that encrypts etcd snapshots")
+        return DONE
+
+
+ROTATE_KEY = OperationType(
+    name="rotate-snapshot-key",
+    arguments=RotateSnapshotKeyArguments,
+    title=lambda arguments: "Rotate the snapshot key",
+    phases=lambda arguments, coordinator: (CreateSnapshotKey(),),
+    warnings=lambda arguments, coordinator: (
+        "no existing backup can decrypt future snapshots; run `kfctl backup FILE` right afterwards",
+    ),
+)

@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from kubefort.errors import InvalidInput
 from kubefort.model.operation import ImportArguments
+from kubefort.model.text import format_names
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
 
@@ -14,8 +15,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.pki import external_ca
-from kubefort_coordinator.core.state.records import CSRRecord
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import CSRRecord
 
 
 @dataclass(frozen=True)
@@ -59,6 +59,5 @@ OPERATION_TYPE = OperationType(
     name="import-certificates",
     arguments=ImportArguments,
     title=lambda arguments: f"Import {len(arguments.certificates)} certificate(s)",
-    hosts=lambda arguments: (),
     phases=phases,
 )

@@ -18,6 +18,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.health import Problem, Reason
 from kubefort.model.keys import SECRETS, STEPS, KeyStep, restarted_for
 from kubefort.model.operation import RotateArguments
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import clocks, host_health
@@ -31,9 +32,8 @@ from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
-from kubefort_coordinator.core.state.records import HostRecord, Rotation
 from kubefort_coordinator.core.state.records.changes import HostChanges
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import HostRecord, Rotation
 from kubefort_coordinator.features.certificates.old_keys import DropOldCAs, ReencryptSecrets
 from kubefort_coordinator.features.certificates.rotate_workloads import (
     AwaitTokens,
@@ -276,10 +276,7 @@ class CompleteRotation(Phase):
     """Make the new key versions current. The old keys stay on the coordinator's disk, but are no longer trusted."""
 
     name: ClassVar[str] = "complete-rotation"
-
-    @property
-    def title(self) -> str:
-        return "Complete the key rotation"
+    title: ClassVar[str] = "Complete the key rotation"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -298,7 +295,6 @@ OPERATION_TYPE = OperationType(
     arguments=RotateArguments,
     needs=concurrency.ROLLING,
     title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
-    hosts=lambda arguments: (),
     phases=phases,
     resolve=resolve,
     check=check,

@@ -15,6 +15,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.operation import RotateFleetCAArguments
+from kubefort.model.text import format_names
 from kubefort.pki import fleet_ca
 
 from kubefort_coordinator.core.checks import clocks
@@ -22,7 +23,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.state.records import FleetCARecord, HostRecord
+from kubefort_coordinator.core.state.records.documents import FleetCARecord, HostRecord
 from kubefort_coordinator.features.replication.store_phases import ROOT
 
 NAME = "rotate-fleet-ca"
@@ -35,10 +36,7 @@ class CreateCA(Phase):
     """Start a rotation, unless an earlier operation left one unfinished."""
 
     name: ClassVar[str] = "create-fleet-ca"
-
-    @property
-    def title(self) -> str:
-        return "Create the new fleet CA"
+    title: ClassVar[str] = "Create the new fleet CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         records = coordinator.records
@@ -75,10 +73,7 @@ class ReissueRequester(Phase):
     """Wait for the kfctl that started the operation, so that a rotation cannot lock every administrator out."""
 
     name: ClassVar[str] = "reissue-requester"
-
-    @property
-    def title(self) -> str:
-        return "Reissue your operator certificate"
+    title: ClassVar[str] = "Reissue your operator certificate"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         records, record = coordinator.records, coordinator.records.fleet_ca()
@@ -93,10 +88,7 @@ class ReissueRequester(Phase):
 @dataclass(frozen=True)
 class ReissueHosts(Phase):
     name: ClassVar[str] = "reissue-hosts"
-
-    @property
-    def title(self) -> str:
-        return "Give every host the new CA, and a certificate for a new key"
+    title: ClassVar[str] = "Give every host the new CA, and a certificate for a new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if waiting := _with_old_keys(coordinator):
@@ -111,10 +103,7 @@ class RetireOldCA(Phase):
     """Switch the server certificate, and revoke the old keys and the join tokens, in one transaction."""
 
     name: ClassVar[str] = "retire-fleet-ca"
-
-    @property
-    def title(self) -> str:
-        return "Reissue the coordinator's certificate and retire the old CA"
+    title: ClassVar[str] = "Reissue the coordinator's certificate and retire the old CA"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         records, record = coordinator.records, coordinator.records.fleet_ca()
@@ -150,10 +139,7 @@ class RetireOldCA(Phase):
 @dataclass(frozen=True)
 class DropOldCA(Phase):
     name: ClassVar[str] = "drop-fleet-ca"
-
-    @property
-    def title(self) -> str:
-        return "Remove the old CA from every host"
+    title: ClassVar[str] = "Remove the old CA from every host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         wanted = fleet_ca.digest(coordinator.pki.fleet_bundle)
@@ -190,14 +176,10 @@ def _offline(coordinator: Coordinator, names: list[str]) -> list[str]:
     return [name for name in names if not coordinator.sessions.session(name).connections]
 
 
-def _listed(names: list[str]) -> str:
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
-
-
 def _wait(coordinator: Coordinator, names: list[str], what: str) -> Wait:
     gone = [name for name in names if coordinator.sessions.disconnected_for(name) > 15.0]  # agents reconnect to switch
-    advice = f" (not connected: {_listed(gone)}; to continue without a host, run `kfctl node revoke HOST`)"
-    return Wait(f"{_listed(names)} {what}{advice if gone else ''}")
+    advice = f" (not connected: {format_names(gone, _NAMED)}; to continue without a host, run `kfctl node revoke HOST`)"
+    return Wait(f"{format_names(names, _NAMED)} {what}{advice if gone else ''}")
 
 
 def phases(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -210,7 +192,7 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
     found, step = [], coordinator.records.fleet_ca().step
     needed = _with_old_keys(coordinator) if step == "use" else [host.name for host in _hosts(coordinator)]
     if offline := _offline(coordinator, needed):
-        found.append(f"the rotation waits for hosts that are not connected: {_listed(offline)}")
+        found.append(f"the rotation waits for hosts that are not connected: {format_names(offline, _NAMED)}")
     if not step:
         root = f"; that of {ROOT} is in every backup" if coordinator.records.operator(ROOT) else ""
         found.append(f"a stolen operator or host key can renew itself during the rotation, so revoke it first{root}")
@@ -223,9 +205,8 @@ def warnings(arguments: RotateFleetCAArguments, coordinator: Coordinator) -> tup
         )
         now = coordinator.clock()
         if tokens := [each.id for each in coordinator.records.tokens() if each.uses_left > 0 and each.expires > now]:
-            found.append(
-                f"these join tokens are deleted, because their join commands pin the old CA: {_listed(tokens)}"
-            )
+            ids = format_names(tokens, _NAMED)
+            found.append(f"these join tokens are deleted, because their join commands pin the old CA: {ids}")
         found.append("hosts do not trust a coordinator restored from an earlier backup; take a new backup afterwards")
     return tuple(found)
 
@@ -235,7 +216,6 @@ OPERATION_TYPE = OperationType(
     arguments=RotateFleetCAArguments,
     needs=concurrency.ROLLING,
     title=lambda arguments: "Rotate the fleet CA",
-    hosts=lambda arguments: (),
     phases=phases,
     warnings=warnings,
 )

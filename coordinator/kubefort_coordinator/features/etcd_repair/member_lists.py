@@ -19,7 +19,7 @@ from kubefort.system.retry import within
 from kubefort_coordinator.core.checks.etcd_members import member_of
 from kubefort_coordinator.core.clients.etcd.client import Member
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 TIMEOUT_S = 2.0
 _CHANGE_MEMBERS = (
@@ -58,7 +58,7 @@ async def check(coordinator: Coordinator) -> list[Problem]:
 
 
 def _is_changing(coordinator: Coordinator) -> bool:
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return any(each.state.kind in _CHANGE_MEMBERS and not coordinator.hosts.is_worker_join(each) for each in running)
 
 

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.concurrency import Needs, Time
-from kubefort_coordinator.core.state.records import HostRecord, OperationRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch
 
@@ -33,7 +33,7 @@ IN_FLIGHT_S = 2.0
 
 def operation_on(coordinator: Coordinator, name: str) -> OperationRecord | None:
     """Return the running operation that switches or fences this host. There is at most one."""
-    running = (each for each in coordinator.records.operations() if each.state.status == "running")
+    running = coordinator.records.running()
     return next((each for each in running if each.state.kind in (POWER, FENCE) and name in each.hosts), None)
 
 

@@ -21,6 +21,7 @@ from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.reboot import RebootArguments, drain_settings, suspends_schedule
 from kubefort.model.spec import RebootSpec
 from kubefort.model.status import NodeStatus
+from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import feature, hooks, rollout
@@ -33,8 +34,7 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.core.phases import cordon, drain
 from kubefort_coordinator.core.phases.cordon import return_to_service
-from kubefort_coordinator.core.state.records import OperationRecord, RebootState
-from kubefort_coordinator.core.util.text import first_lines, format_names
+from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
 POWER_CYCLE_S = 120.0
@@ -158,8 +158,7 @@ class _Stuck(KubefortError):
 
 def _status(coordinator: Coordinator, name: str) -> NodeStatus | None:
     """Return the host's status if it is connected and has seen its current spec."""
-    session = coordinator.sessions.session(name)
-    status = session.status if session.connections else None
+    status = coordinator.sessions.status_of(name)
     return status if status and status.observed_generation == coordinator.publisher.generation(name) else None
 
 

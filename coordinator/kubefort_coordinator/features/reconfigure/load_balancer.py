@@ -28,6 +28,7 @@ from kubefort.model.cluster import CONTROL_PLANE, Cluster, RunMode, VirtualIP
 from kubefort.model.operation import ConfigureArguments, LoadBalancerArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.spec import BalancerKind, VipKey
+from kubefort.model.text import format_names
 from kubefort.system import tls
 from kubefort.system.retry import within
 
@@ -49,7 +50,6 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import HandOverVirtualIP
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.addons import content
 from kubefort_coordinator.features.addons.phases import install_phases
 from kubefort_coordinator.features.address_changes.host_addresses import split_control_plane
@@ -210,12 +210,9 @@ class CheckAddresses(_EndpointPhase):
     """Before anything changes, check that the virtual IP is free and that the endpoint leads to this cluster."""
 
     name: ClassVar[str] = "check-addresses"
+    title: ClassVar[str] = "Check the new addresses"
     deadline: ClassVar[float] = 120.0
     timeout_hint: ClassVar[str] = "nothing was changed; run `kfctl doctor`, fix the problem, and re-run the command"
-
-    @property
-    def title(self) -> str:
-        return "Check the new addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         new, found = requested(coordinator, self.arguments), list[preflight.Found]()
@@ -251,11 +248,8 @@ class AddEndpointSANs(_EndpointPhase):
     """
 
     name: ClassVar[str] = "add-endpoint-sans"
+    title: ClassVar[str] = "Add the endpoint addresses to the API server certificates"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Add the endpoint addresses to the API server certificates"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -401,10 +395,7 @@ class SwitchEndpoint(_EndpointPhase):
     """Record the new settings, which all that the hosts derive from them follows. The old endpoint keeps working."""
 
     name: ClassVar[str] = "switch-endpoint"
-
-    @property
-    def title(self) -> str:
-        return "Switch every kubelet to the new API endpoint"
+    title: ClassVar[str] = "Switch every kubelet to the new API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         _serve(coordinator, requested(coordinator, self.arguments))
@@ -417,13 +408,10 @@ class WaitForKubeProxy(Phase):
     """Wait until the kube-proxy DaemonSet has rolled out on every node."""
 
     name: ClassVar[str] = "wait-for-kube-proxy"
+    title: ClassVar[str] = "Wait for kube-proxy to roll out"
     timeout_hint: ClassVar[str] = (
         "run `kfctl doctor`; a node that is off holds up the rollout, so start or remove it, then re-run the command"
     )
-
-    @property
-    def title(self) -> str:
-        return "Wait for kube-proxy to roll out"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         proxy = await coordinator.kubernetes().get("DaemonSet", "kube-proxy", "kube-system", "apps/v1")
@@ -435,10 +423,7 @@ class StopOldEndpoint(_EndpointPhase):
     """Stop the load balancers and release the virtual IPs that the cluster settings no longer include."""
 
     name: ClassVar[str] = "stop-old-endpoint"
-
-    @property
-    def title(self) -> str:
-        return "Stop serving the old API endpoint"
+    title: ClassVar[str] = "Stop serving the old API endpoint"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         arguments, hosts = self.arguments, coordinator.hosts.members()
@@ -475,7 +460,6 @@ OPERATION_TYPE = OperationType(
     arguments=LoadBalancerArguments,
     needs=concurrency.ROLLING,
     title=title,
-    hosts=lambda arguments: (),
     phases=phases,
     resolve=resolve,
     check=check,

@@ -22,6 +22,7 @@ from kubefort.model import bgp, host_files
 from kubefort.model.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
 from kubefort.model.operation import ConfigureArguments, GateName, LabelArguments
 from kubefort.model.removed_flags import unknown
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
@@ -37,9 +38,8 @@ from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
-from kubefort_coordinator.core.state.records import HostRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
@@ -282,10 +282,7 @@ class CheckBgp(Phase):
 
     arguments: ConfigureArguments = field(kw_only=True)
     name: ClassVar[str] = "check-bgp"
-
-    @property
-    def title(self) -> str:
-        return "Check that the hosts can run BIRD"
+    title: ClassVar[str] = "Check that the hosts can run BIRD"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         new = with_fields(coordinator.records.require_cluster().cluster, self.arguments.fields).bgp
@@ -428,10 +425,7 @@ class RepairMembers(Phase):
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
     fields: Mapping[str, object] = field(default_factory=dict)
     name: ClassVar[str] = "repair-members"
-
-    @property
-    def title(self) -> str:
-        return "Check for etcd members that need the new settings to start"
+    title: ClassVar[str] = "Check for etcd members that need the new settings to start"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if not _exited_without_quorum(coordinator):
@@ -456,8 +450,7 @@ class RepairMembers(Phase):
 def _exited_without_quorum(coordinator: Coordinator) -> list[HostRecord]:
     """Return the hosts whose etcd member keeps exiting, unless any connected host reports a healthy member."""
     members = coordinator.hosts.control_planes("etcd")
-    sessions = (coordinator.sessions.session(host.name) for host in members)
-    reports = (each.status.condition("etcd") for each in sessions if each.connections and each.status)
+    reports = (coordinator.sessions.condition_of(host.name, "etcd") for host in members)
     if any(each and each.ok for each in reports):
         return []
     return [host for host in members if etcd_members.has_exited(coordinator, host.name)]
@@ -500,10 +493,7 @@ class RemoveCoreComponents(Phase):
 
     fields: Mapping[str, object] = field(default_factory=dict)
     name: ClassVar[str] = "remove-addons"
-
-    @property
-    def title(self) -> str:
-        return "Remove the add-ons that are turned off"
+    title: ClassVar[str] = "Remove the add-ons that are turned off"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         old = coordinator.records.require_cluster().cluster

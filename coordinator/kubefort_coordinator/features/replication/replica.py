@@ -25,7 +25,7 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.operations.stored_files import in_use
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY, Pki
-from kubefort_coordinator.core.state.records import Records
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT
@@ -89,7 +89,7 @@ class Replica:
         """Return the head start of the other coordinators, if this one lacks a bundle or its host is being removed."""
         records = Records(self.store)
         for host in (each for each in records.control_plane_hosts() if each.address == self.config.address):
-            spec, running = records.spec(host.name), (e for e in records.operations() if e.state.status == "running")
+            spec, running = records.spec(host.name), records.running()
             has_bundles = all(map(Bundles(self._directory / "bundles").has, spec.bundles if spec else ()))
             if not has_bundles or any(each.state.kind == "reset" and host.name in each.hosts for each in running):
                 return RELUCTANCE_S

@@ -21,10 +21,7 @@ class AcceptData(Phase):
     """Take etcd's data for the cluster's, and restart the kubelets, which have cached newer objects."""
 
     name: ClassVar[str] = "accept-data"
-
-    @property
-    def title(self) -> str:
-        return "Accept the data in etcd, and restart the kubelets"
+    title: ClassVar[str] = "Accept the data in etcd, and restart the kubelets"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         accept_data(coordinator)
@@ -56,7 +53,6 @@ OPERATION_TYPE = OperationType(
     name="accept-etcd-data",
     arguments=AcceptEtcdDataArguments,
     title=lambda _: "Accept the data in etcd",
-    hosts=lambda _: (),
     phases=_phases,
     precheck=etcd_data.watch,
     resolve=_resolve,

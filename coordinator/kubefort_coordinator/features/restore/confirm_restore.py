@@ -8,11 +8,11 @@ from typing import ClassVar
 from kubefort.model.access import ROLES
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import ConfirmRestoreArguments
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.restore.learn_phases import LearnHosts, LearnKeys
 from kubefort_coordinator.features.service_addresses import keys
 
@@ -24,10 +24,7 @@ class ConfirmRestore(Phase):
     """Let the scheduler and the controllers act again. A host that was revoked since may know the Service key."""
 
     name: ClassVar[str] = "confirm-restore"
-
-    @property
-    def title(self) -> str:
-        return "Allow automatic snapshots, repairs and reboots again"
+    title: ClassVar[str] = "Allow automatic snapshots, repairs and reboots again"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
@@ -42,10 +39,7 @@ class ConfirmOperators(Phase):
     """End the time in which only root acts. The restore of a whole cluster leaves this to a command of its own."""
 
     name: ClassVar[str] = "confirm-operators"
-
-    @property
-    def title(self) -> str:
-        return "Give the operators their roles again"
+    title: ClassVar[str] = "Give the operators their roles again"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         coordinator.publisher.update_cluster(operators_unconfirmed=False)
@@ -92,7 +86,6 @@ OPERATION_TYPE = OperationType(
     name="confirm-restore",
     arguments=ConfirmRestoreArguments,
     title=lambda arguments: "Confirm the restored coordinator state",
-    hosts=lambda arguments: (),
     phases=lambda arguments, coordinator: (LearnKeys(), LearnHosts(), ConfirmRestore(), ConfirmOperators()),
     satisfied=lambda arguments, coordinator: (
         not (coordinator.records.is_unconfirmed() or coordinator.records.are_operators_unconfirmed())

@@ -15,6 +15,7 @@ from kubefort.model import reasons
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.etcd_operation import STOP_PHASE, RestoreArguments
 from kubefort.model.spec import EtcdMembership, EtcdRestore, RestoreCheck
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.checks.etcd_members import peer_url
@@ -35,8 +36,7 @@ from kubefort_coordinator.core.phases.control_plane import (
 from kubefort_coordinator.core.phases.nodes import RegisterNodes, StartNodes
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
-from kubefort_coordinator.core.state.records import OperationRecord
-from kubefort_coordinator.core.util.text import format_names
+from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.backups import etcd_data, snapshots
 from kubefort_coordinator.features.backups.phases import CopySnapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
@@ -120,11 +120,8 @@ class SaveCurrentData(Phase):
     """Save a snapshot of the data that the restore discards. etcd may be broken, so a failure only warns."""
 
     name: ClassVar[str] = "save-current-data"
+    title: ClassVar[str] = "Save a snapshot of the current data"
     exclusive: ClassVar[bool] = True
-
-    @property
-    def title(self) -> str:
-        return "Save a snapshot of the current data"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         try:
@@ -140,11 +137,8 @@ class RequireLostQuorum(Phase):
 
     hosts: tuple[str, ...] = ()
     name: ClassVar[str] = "require-lost-quorum"
+    title: ClassVar[str] = "Verify that etcd has lost quorum"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Verify that etcd has lost quorum"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if _is_replaced(coordinator) or not coordinator.hosts.control_planes("etcd"):
@@ -168,8 +162,7 @@ class RequireLostQuorum(Phase):
 
 def _serves(coordinator: Coordinator, name: str) -> bool:
     """Return whether the host's API server is ready, which requires etcd quorum."""
-    session = coordinator.sessions.session(name)
-    condition = session.status.condition("kube-apiserver") if session.status and session.connections > 0 else None
+    condition = coordinator.sessions.condition_of(name, "kube-apiserver")
     return condition is not None and condition.ok
 
 
@@ -287,10 +280,7 @@ class ReportOldNodes(Phase):
     """Name the Node objects that the restore put back into an earlier state. They may not be Kubefort's to change."""
 
     name: ClassVar[str] = "report-old-nodes"
-
-    @property
-    def title(self) -> str:
-        return "Compare the restored nodes with the hosts"
+    title: ClassVar[str] = "Compare the restored nodes with the hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         removed, cordoned = list[str](), list[str]()

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
-from kubefort_coordinator.core.state.records import HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress, problem
 
@@ -28,8 +28,8 @@ MAX_PROBLEMS = 50
 
 def reported(coordinator: Coordinator, name: str) -> ServiceAddressStatus | None:
     """Return what a host does with its addresses; None if it is disconnected or kubefort-vip does not respond."""
-    session = coordinator.sessions.session(name)
-    return session.status.service_addresses if session.connections > 0 and session.status is not None else None
+    status = coordinator.sessions.status_of(name)
+    return status.service_addresses if status else None
 
 
 def involved(coordinator: Coordinator) -> list[HostRecord]:

@@ -14,6 +14,7 @@ from kubefort.model.cluster import Cluster
 from kubefort.model.operation import ServicePoolArguments
 from kubefort.model.removed_flags import in_version
 from kubefort.model.service_addresses import POOL_ANNOTATION, parse_range, pool_of
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import preflight
@@ -22,7 +23,6 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
-from kubefort_coordinator.core.util.text import format_names
 from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 
@@ -33,11 +33,8 @@ class SetPool(Phase):
 
     arguments: ServicePoolArguments = field(kw_only=True)
     name: ClassVar[str] = "set-pool"
+    title: ClassVar[str] = "Check and record the pools"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Check and record the pools"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         old, new = coordinator.records.require_cluster().cluster.service_load_balancer, self.arguments.pool
@@ -59,11 +56,8 @@ class UpdateServices(Phase):
     """Wait until the controller has applied the pool to the Services."""
 
     name: ClassVar[str] = "update-services"
+    title: ClassVar[str] = "Update the Services of type LoadBalancer"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Update the Services of type LoadBalancer"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
@@ -127,7 +121,6 @@ OPERATION_TYPE = OperationType(
     arguments=ServicePoolArguments,
     needs=concurrency.LABEL,
     title=lambda arguments: f"{'Set' if arguments.pool else 'Remove'} the pool of Service addresses",
-    hosts=lambda arguments: (),
     phases=phases,
     check=check,
     warnings=warnings,

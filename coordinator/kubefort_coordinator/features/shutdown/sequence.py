@@ -17,7 +17,7 @@ from kubefort.errors import KubefortError, describe_bug
 from kubefort.model.cluster_shutdown import Countdown, Step, has_reached
 from kubefort.model.operation import OperationState
 from kubefort.model.status import ShutdownStatus
-from kubefort.model.text import printable_lines
+from kubefort.model.text import first_lines, format_names, printable_lines
 from kubefort.system import log
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.util.text import first_lines, format_names
 from kubefort_coordinator.features.backups import retention, snapshots
 
 LOG = log.get("shutdown")
@@ -49,10 +48,7 @@ class Announce(_TimedPhase):
     """Give every host the deadline first, so that each stops by itself whatever fails afterwards."""
 
     name: ClassVar[str] = "announce-shutdown"
-
-    @property
-    def title(self) -> str:
-        return "Tell every host the deadline"
+    title: ClassVar[str] = "Tell every host the deadline"
 
     def limit(self, countdown: Countdown) -> float:
         return _requested(countdown) + min(ANSWER_S, (countdown.limit("prepare") - _requested(countdown)) / 3)
@@ -66,10 +62,7 @@ class SaveSnapshot(_TimedPhase):
     """Save a snapshot on this host. It gets one attempt, because the applications need the time."""
 
     name: ClassVar[str] = "save-snapshot"
-
-    @property
-    def title(self) -> str:
-        return "Save and verify an etcd snapshot"
+    title: ClassVar[str] = "Save and verify an etcd snapshot"
 
     def limit(self, countdown: Countdown) -> float:
         return countdown.limit("prepare")

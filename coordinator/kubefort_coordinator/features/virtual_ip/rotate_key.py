@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from kubefort.errors import Refused
+from kubefort.model.document import Document
 from kubefort.model.operation import VipRotateKeyArguments
 from kubefort.model.spec import VipKey
 from kubefort.model.vip import VipStatus
@@ -19,9 +20,12 @@ from kubefort_coordinator.core.desired.service_addresses import in_term, key_id
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, wait_for_all
+from kubefort_coordinator.features.service_addresses import keys
 from kubefort_coordinator.features.service_addresses.holders import reported
 from kubefort_coordinator.features.service_addresses.keys import participants
 from kubefort_coordinator.features.virtual_ip.move import require_virtual_ip
+
+ROTATE_AFTER_S = 30 * 86400.0
 
 
 @dataclass(frozen=True)
@@ -29,11 +33,8 @@ class AcceptNewKey(Phase):
     """Distribute the new key before any host uses it. If it is the first key, advertisements stay unsigned for now."""
 
     name: ClassVar[str] = "accept-new-key"
+    title: ClassVar[str] = "Distribute the new VRRP key to every control-plane host"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Distribute the new VRRP key to every control-plane host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -54,11 +55,8 @@ class SendNewKey(Phase):
     """Sign advertisements with the new key on every host. Both keys are still accepted."""
 
     name: ClassVar[str] = "send-new-key"
+    title: ClassVar[str] = "Sign VRRP advertisements with the new key"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Sign VRRP advertisements with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -75,11 +73,8 @@ class DropOldKeys(Phase):
     """Accept only advertisements that are signed with the new key."""
 
     name: ClassVar[str] = "drop-old-keys"
+    title: ClassVar[str] = "Remove the old VRRP keys"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Remove the old VRRP keys"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -116,11 +111,8 @@ class AcceptServiceKey(Phase):
     """Distribute the next key. An interrupted rotation continues with the key that it had."""
 
     name: ClassVar[str] = "accept-service-key"
+    title: ClassVar[str] = "Distribute the new key for Service addresses"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Distribute the new key for Service addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
@@ -136,11 +128,8 @@ class SendServiceKey(Phase):
     """Sign with the new key. Both keys are still accepted."""
 
     name: ClassVar[str] = "send-service-key"
+    title: ClassVar[str] = "Sign the advertisements of Service addresses with the new key"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Sign the advertisements of Service addresses with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         keys = coordinator.records.require_cluster().service_keys
@@ -154,11 +143,8 @@ class DropServiceKey(Phase):
     """Accept only the new key."""
 
     name: ClassVar[str] = "drop-service-key"
+    title: ClassVar[str] = "Remove the old key for Service addresses"
     deadline: ClassVar[float] = 300.0
-
-    @property
-    def title(self) -> str:
-        return "Remove the old key for Service addresses"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         keys = coordinator.records.require_cluster().service_keys
@@ -206,7 +192,29 @@ OPERATION_TYPE = OperationType(
     arguments=VipRotateKeyArguments,
     needs=concurrency.VIP,
     title=lambda arguments: "Rotate the VRRP authentication key",
-    hosts=lambda arguments: (),
     phases=phases,
     check=check,
 )
+
+
+def rotation_due(coordinator: Coordinator) -> bool:
+    """Return whether a VRRP key is due, no operation is running, and all hosts of the virtual IP are ready.
+
+    One operation rotates the keys of the virtual IP and of the Service addresses, so it always needs those hosts.
+    """
+    record, services = coordinator.records.cluster(), keys.rotation_due(coordinator, ROTATE_AFTER_S)
+    if record is None or record.cluster.vip is None or record.announces_vip or not record.bootstrapped:
+        return services
+    if not services and record.vip_keys and coordinator.clock() - record.vip_rotated < ROTATE_AFTER_S:
+        return False
+    if coordinator.hosts.are_busy():
+        return False
+    hosts = [each.name for each in vip.candidates(coordinator)]
+    if any(coordinator.hosts.is_paused(name) for name in hosts):
+        return False
+    settled = not any(not_converged(coordinator, name) for name in hosts)
+    return bool(hosts) and settled and all(vip.reported(coordinator, name) for name in hosts)
+
+
+async def due(coordinator: Coordinator) -> Document | None:
+    return VipRotateKeyArguments() if rotation_due(coordinator) else None

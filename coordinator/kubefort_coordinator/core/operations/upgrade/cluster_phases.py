@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import msgspec
 from kubefort.model.cluster import CONTROL_PLANE
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import health_gates, host_health, unchecked
 from kubefort_coordinator.core.checks.etcd_members import list_members
@@ -22,10 +23,9 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.operations.upgrade.batched_updates import in_batches
 from kubefort_coordinator.core.operations.upgrade.compatibility import check_compatibility
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import require_usable
-from kubefort_coordinator.core.state.records import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.state.records.changes import HostChanges
+from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, NodeUpgradeState, UpgradeRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.core.util.text import format_names
 
 SNAPSHOT_COUNT = 10_000
 AT_ONCE = 32
@@ -154,10 +154,7 @@ class UpdateKubeProxy(Phase):
     _applied_at: list[float] = field(default_factory=list, init=False, compare=False, repr=False)
     _synced: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = "update-kube-proxy"
-
-    @property
-    def title(self) -> str:
-        return "Roll out kube-proxy"
+    title: ClassVar[str] = "Roll out kube-proxy"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -200,10 +197,7 @@ class CompleteUpgrade(Phase):
     """
 
     name: ClassVar[str] = "complete-upgrade"
-
-    @property
-    def title(self) -> str:
-        return "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
+    title: ClassVar[str] = "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
@@ -259,10 +253,7 @@ class AdvanceEtcdSnapshot(Phase):
     """
 
     name: ClassVar[str] = "advance-etcd-snapshot"
-
-    @property
-    def title(self) -> str:
-        return "Flush v2 entries from the etcd write-ahead log for etcd 3.6"
+    title: ClassVar[str] = "Flush v2 entries from the etcd write-ahead log for etcd 3.6"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         settings = coordinator.records.require_cluster().cluster.component("etcd")
