@@ -12,7 +12,7 @@ import pytest
 TOP = Path(__file__).parents[2]
 PRODUCT = ("agent", "coordinator", "proto", "packaging")
 
-ALLOWED_FILES = {"crash_signatures.py"}  # patterns for the logs of etcd, Kubernetes and the load balancers
+ALLOWED_FILES = {"crash_signatures.py", "packet_loss.py"}  # patterns for the logs of components, and nft's trace
 ALLOWED = {
     # etcd uses one gRPC status code for several errors
     "Peer URLs already exists",

@@ -145,7 +145,7 @@ def terminal_escapes(tenant: Tenant) -> Harm:
 
 
 WINDOWS: tuple[tuple[Attack, ...], ...] = (
-    (cases.odd_subpath, cases.made_up_token, cases.forged_eviction, cases.borrowed_diff_ids, cases.zeros_in_zstd),
+    (cases.odd_subpath, cases.made_up_token, cases.forged_eviction, cases.foreign_diff_ids, cases.zeros_in_zstd),
     (plugin_environment, component_names, replaced_directory, fake_policy_enforcer, crowded_findings, terminal_escapes),
     (volume_named_netns, two_layer_lists, deep_image, odd_image_config, claimed_address, huge_services),
     (huge_events, huge_owner_names, cases.nested_indexes),

@@ -71,7 +71,7 @@ def nested_indexes(tenant: Tenant) -> Harm:
     return _busy_agent(tenant)
 
 
-def borrowed_diff_ids(tenant: Tenant) -> None:
+def foreign_diff_ids(tenant: Tenant) -> None:
     """Claim the layer of the image that other namespaces run, with another blob."""
     with tarfile.open(bundle.ensure(tenant.operator.version) / "images/busybox.tar") as archive:
         files = {each.name: file.read() for each in archive if (file := archive.extractfile(each))}

@@ -62,7 +62,7 @@ class ContainerdWatcher(HostWatcher):
         self._verified: set[tuple[str, str]] = set()
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
         self._pauses: dict[str, float] = {}  # image with a finding → the last pause
-        self._queue: list[str] = []  # images wait for their turn, except the bundle's
+        self._queue: list[str] = []  # the images to verify, those of the bundle first
         self._skipped: dict[str, str] = {}  # image that could not be verified → its name and the reason
         self._unknown: set[str] = set()
 
