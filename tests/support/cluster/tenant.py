@@ -108,7 +108,7 @@ class Tenant:
         self.node.write(path, content)
 
     def pod(self, called: str, script: str = ":", metadata: Any = None, spec: Any = None, **container: Any) -> Any:
-        """Return a pod that runs a script, and ends after 15 minutes even if nobody cleans up."""
+        """Return a pod that runs a script, and ends after 15 minutes even without a cleanup."""
         command = ["sh", "-c", f"{script}\nsleep 900; exit"]
         container = {
             "name": "c",

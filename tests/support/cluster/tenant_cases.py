@@ -37,8 +37,8 @@ def _from_file(tenant: Tenant, name: str) -> None:
     tenant.start(pod)
 
 
-def _cpu_s(host: Host, program: str) -> int:
-    return int(host.run("sh", "-c", f"ps -o times= -p $(systemctl show --value -p MainPID kubefort-{program})"))
+def _cpu_s(host: Host, service: str) -> int:
+    return int(host.run("sh", "-c", f"ps -o times= -p $(systemctl show --value -p MainPID kubefort-{service})"))
 
 
 def _busy_agent(tenant: Tenant) -> Harm:
@@ -76,7 +76,7 @@ def foreign_diff_ids(tenant: Tenant) -> None:
     with tarfile.open(bundle.ensure(tenant.operator.version) / "images/busybox.tar") as archive:
         files = {each.name: file.read() for each in archive if (file := archive.extractfile(each))}
     diff_id = json.loads(files[json.loads(files["manifest.json"])[0]["Config"]])["rootfs"]["diff_ids"][0]
-    tenant.crash("borrowed-diff-ids", image := Image(), image.manifest(tar([("bin/busybox", b"other")]), diff_id))
+    tenant.crash("foreign-diff-ids", image := Image(), image.manifest(tar([("bin/busybox", b"other")]), diff_id))
 
 
 def zeros_in_zstd(tenant: Tenant) -> None:
