@@ -98,7 +98,7 @@ def fake_policy_enforcer(tenant: Tenant) -> Harm:
 
 
 def crowded_findings(tenant: Tenant) -> Harm:
-    """Have so many faulty Services that the report has no room for the neighbor's."""
+    """Have so many faulty Services that the report leaves out the neighbor's."""
     tenant.create(*(balancer(f"faulty-{n}", {REQUEST: "nonsense"}) for n in range(120)))
     tenant.create_as_admin(balancer("typo", {REQUEST: "10.0.0"}))
     return lambda said: "" if f"{NEIGHBOR}/typo" in said else "doctor leaves out the neighbor's faulty Service"
