@@ -31,6 +31,7 @@ from tests.fuzz.inputs import INTEGERS, TEXTS, Inputs
 
 _REQUIRED = ("metadata", "name", "namespace", "kind", "spec", "template", "port", "type", "status")
 _TEXTS = (*TEXTS, "\u2028", "<" * large.LARGE_BYTES)
+_ONLY_FOR_GO = (b'"f:a":{' * 2000 + b"}" * 2000, b'"f:\xff": {}', b'"f:a": ' + b"9" * 5000)
 _METADATA = {
     "name": "web",
     "namespace": "shop",
@@ -123,6 +124,6 @@ def cases(inputs: Inputs, directory: Path) -> Iterator[tuple[bytes, Callable[[by
     while True:
         for example, use in ((_POD, _pods), (_WORKLOAD, _workloads), (_SERVICE, _services), (_SLICE, _slices)):
             data = json.dumps({"items": _varied(inputs, [example])}, ensure_ascii=False).encode()
-            if inputs.chance(0.02):
-                data = data.replace(b'"f:loadBalancer": {}', b'"f:a":{' * 2000 + b"}" * 2000)
+            if inputs.chance(0.05):
+                data = data.replace(b'"f:loadBalancer": {}', inputs.random.choice(_ONLY_FOR_GO))
             yield data[:-1] if inputs.chance(0.02) else data, partial(_read, use)

@@ -10,11 +10,13 @@ import lzma
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import zstandard
 from kubefort.cri import api_pb2
 from kubefort.model import crash_signatures
 from kubefort.system.mounts import Mounts
 from kubefort_agent.core.resources import resolv_conf
 from kubefort_agent.features.healing import image_repair, layers
+from kubefort_agent.features.health import packet_loss
 from kubefort_agent.features.service_addresses import forwarding
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import Host, etcd_wal, facts, journal, logind, mounts, overrides, processes, swap, unit_files
@@ -70,6 +72,7 @@ def _files(host: Host) -> dict[str, tuple[bytes, Callable[[Path], object]]]:
         "var/lib/cni/results/kubefort-a-eth0": (json.dumps(CNI_RESULT).encode(), cni_result),
         "layer.tar": (gzip.decompress(archive).rstrip(b"\0") + bytes(1024), layer),
         "layer.tar.gz": (gzip.compress(gzip.decompress(archive), mtime=0), layer),
+        "layer.tar.zst": (zstandard.compress(gzip.decompress(archive)), layer),
         "meta.db": (database, bolt.read),
         "etc/cni/net.d/a.conf": (b'{"name": "pods"}', lambda _: pod_networks.network(host)),
         "etc/fstab": (
@@ -153,6 +156,10 @@ def cases(inputs: Inputs, directory: Path) -> Iterator[tuple[bytes, Parse]]:
         (
             b'-A KUBE-SERVICES -d 10.0.0.1/32 -m comment --comment "a/b"',
             lambda data: forwarding.destinations(data.decode(errors="replace")),
+        ),
+        (
+            b"trace id 1 ip filter FORWARD rule counter packets 1 bytes 60 drop # handle 2 (verdict drop)",
+            lambda data: packet_loss.dropping_rule(data, (), {"1"}),
         ),
         (DNS_ANSWER, lambda data: dns.addresses(1, data)),
     ]

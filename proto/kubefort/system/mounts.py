@@ -8,22 +8,26 @@ import re
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
-_OCTAL = re.compile(rb"\\(?!000)([0-3][0-7]{2})")
+_PLAIN_BACKSLASH = re.compile(rb"\\(?!(?!000)[0-3][0-7]{2})")
 _FIELD = re.compile(rb"[^ \t\n\0]+")
 _HEXADECIMAL = re.compile(r"\\x([0-9a-f]{2})")
 
 
-def table(file: Path, width: int) -> Iterator[list[str]]:
+def table(file: Path, width: int, skip: bytes = b"\0") -> Iterator[list[str]]:
     """Yield the first `width` fields of each row of a mount table, padded with "". A missing file has no rows.
 
     The kernel escapes only space, tab, newline and backslash, so a pod's subPath can put any other byte into a field.
-    Raises OSError.
+    Rows that contain `skip` are left out. Raises OSError.
     """
     with contextlib.suppress(FileNotFoundError), file.open("rb") as lines:
         for line in lines:
-            if (fields := _FIELD.findall(line)[:width]) and not fields[0].startswith(b"#"):
-                row = [os.fsdecode(_OCTAL.sub(lambda m: bytes([int(m[1], 8)]), each)) for each in fields]
-                yield row + [""] * (width - len(row))
+            if skip not in line and (fields := _FIELD.findall(line)[:width]) and not fields[0].startswith(b"#"):
+                yield [*map(_unescaped, fields), *[""] * (width - len(fields))]
+
+
+def _unescaped(field: bytes) -> str:
+    """Decode octal escapes without a step in Python for each: a pod can cause a million of them."""
+    return os.fsdecode(_PLAIN_BACKSLASH.sub(rb"\\\\", field).decode("unicode_escape").encode("latin-1"))
 
 
 class Mounts:
@@ -32,7 +36,7 @@ class Mounts:
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = os.path.realpath(root)
         self._mounted: dict[str, tuple[str, str]] = {}  # mount point → device, and the directory of it that is mounted
-        for fields in table(root / "proc/self/mountinfo", 5):
+        for fields in table(root / "proc/self/mountinfo", 5, skip=b"/volume-subpaths/"):
             self._mounted[fields[4]] = (fields[2], fields[3])
         entries = table(root / "etc/fstab", 4)
         listed = [each[1] for each in entries if each[1].startswith("/") and each[2] != "swap" and _is_auto(each[3])]

@@ -25,6 +25,15 @@ def test_any_byte_may_be_in_a_mount_table(tmp_path: Path, name: bytes) -> None:
     assert mounted_below(tmp_path, ("/x",)) == [f"/x/{os.fsdecode(name)}"]
 
 
+@pytest.mark.parametrize(
+    ("field", "name"),
+    [(rb"a\134040", r"a\040"), (rb"\x41\n\000\N", r"\x41\n\000\N"), (b"\\\\\\040\xc3\xa4\\", "\\\\ \xe4\\")],
+)
+def test_only_octal_escapes_are_decoded(tmp_path: Path, field: bytes, name: str) -> None:
+    files.write(tmp_path / "proc/self/mounts", b"/dev/sda /x/%s ext4 rw 0 0\n" % field)
+    assert mounted_below(tmp_path, ("/x",)) == [f"/x/{name}"]
+
+
 @pytest.mark.parametrize("later", ["a", ".wh.a", "a/.wh.b"])
 async def test_file_that_its_own_layer_replaces_is_not_missing(tmp_path: Path, later: str) -> None:
     files.write(tmp_path / "layer/a", b"")

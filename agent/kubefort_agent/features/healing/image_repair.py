@@ -188,7 +188,8 @@ class ImageRepair:
             with contextlib.suppress(NotChecked):
                 layers = content_of(self._host, store, other).layers
                 others += [other] if layer in layers else []
-                if not above.isdisjoint(layers):  # it loses files that `image` cannot bring back
+                # It loses files that `image` cannot bring back. An image of the bundle waits for no tenant's registry.
+                if not above.isdisjoint(layers) and (other in archives or image not in archives):
                     await self._fetch(store, other, archives, evidence)
         await self._fetch(store, image, archives, evidence)
         for remaining in reversed(range(REMOVAL_ATTEMPTS)):

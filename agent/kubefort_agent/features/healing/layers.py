@@ -172,10 +172,10 @@ def _signature(directory: str) -> int:
 
 def _has_lost_data(directory: str, recorded_bytes: int, certainly: bool) -> bool:
     """An empty executable can be intended, so it counts only if the layer has also shrunk."""
-    used, has_empty = {}, False
+    used, has_empty = dict[int, int](), False
     for path, each in _entries(directory):
-        used[each.st_ino] = 512 * each.st_blocks
-        if stat.S_ISREG(each.st_mode) and each.st_mode & 0o111:
+        is_new, used[each.st_ino] = each.st_ino not in used, 512 * each.st_blocks  # a file can have many hard links
+        if is_new and stat.S_ISREG(each.st_mode) and each.st_mode & 0o111:
             is_blank = _is_all_zeros(path)
             has_empty |= is_blank
             if is_blank and each.st_size and not certainly:

@@ -63,6 +63,7 @@ class ContainerdWatcher(HostWatcher):
         self._findings: dict[str, tuple[Check, float]] = {}  # image → its finding, and when to try again
         self._pauses: dict[str, float] = {}  # image with a finding → the last pause
         self._queue: list[str] = []  # the images to verify, those of the bundle first
+        self._unscanned: list[str] = []  # the images that the scan has not reached, those of the bundle last
         self._skipped: dict[str, str] = {}  # image that could not be verified → its name and the reason
         self._unknown: set[str] = set()
 
@@ -95,7 +96,7 @@ class ContainerdWatcher(HostWatcher):
             await containerd_damage.id_state(store).recovered(host)
         if store.is_plain:
             await self._check_images(store, spec)
-        if not self._unknown and not self._queue and self._seen.keys() <= self._verified:
+        if not (self._unknown or self._queue or self._unscanned) and self._seen.keys() <= self._verified:
             self._token = store.token
 
     def _unknown_containers(self, store: Store) -> tuple[Check, ...]:
@@ -117,10 +118,12 @@ class ContainerdWatcher(HostWatcher):
         ripe = [key for key in sorted(signs, key=signs.__getitem__) if now >= self._seen[key] + signs[key]]
         due = [image for sign, image in ripe if (sign, image) not in self._verified]
         due += [image for image, (_, at) in self._findings.items() if now >= at]
-        if self._scan_at is not None and now >= self._scan_at:
-            self._scan_at = None
-            due += [image for image in present if await self._has_lost_data(store, image)]
         bundled = [store.images.get(full_reference(each.ref), "") for each in spec.running.artifacts]
+        if self._scan_at is not None and now >= self._scan_at:
+            self._scan_at, self._unscanned = None, sorted(present, key=bundled.__contains__)
+        while self._unscanned and self._clock() < now + TURN_S:
+            if (image := self._unscanned.pop()) in present and await self._has_lost_data(store, image):
+                due.append(image)
         self._queue = [*dict.fromkeys((*filter({*due}.__contains__, bundled), *self._queue, *due))]
         self._verified.update(ripe)
         await self._verify(store, spec)

@@ -23,9 +23,10 @@ _output = partial(output_or_empty, timeout=3.0)
 _TABLE = "table inet kubefort-trace"
 _DELETE_TABLE = f"add {_TABLE}\ndelete {_TABLE}\n"
 _DROP = re.compile(
-    r"trace id \w+ (\w+ (?!kube|firewalld)\S+ (?!KUBE-|KUBEFORT-)\S+) "
+    r"trace id (\w+) (\w+ (?!kube|firewalld)\S+ (?!KUBE-|KUBEFORT-)\S+) "
     r"(?:rule (.*) # handle (\d+) \(verdict drop\)|policy drop)"
 )
+_PACKET = re.compile(r"trace id (\w+) \w+ \S+ \S+ packet: .*?\bip6? saddr (\S+)")
 _DISCARDS = ("blackhole", "unreachable", "prohibit")
 _CONNTRACK = "/proc/sys/net/netfilter/nf_conntrack_"
 
@@ -52,7 +53,7 @@ async def traced(addresses: Sequence[str], ends: Iterable[tuple[str, str, int]])
     chain mark_pods {{ type filter hook prerouting priority -500; {rules} }}
 }}
 """
-    reading = asyncio.create_task(_read_trace(found))
+    reading = asyncio.create_task(_read_trace(addresses, found))
     try:
         await _load(script)
         yield found
@@ -66,26 +67,30 @@ async def _load(script: str) -> None:
         await run("nft", "-f", "-", stdin=script.encode(), timeout=3.0)
 
 
-async def _read_trace(found: list[Check]) -> None:
+async def _read_trace(addresses: Sequence[str], found: list[Check]) -> None:
+    own = set[str]()
     with contextlib.suppress(CommandFailed):
         async with contextlib.aclosing(stream_lines("nft", "--handle", "monitor", "trace")) as lines:
             async for line in lines:
-                if drop := _DROP.match(line.decode(errors="replace")):
-                    chain, rule, handle = drop.groups()
-                    what = (
-                        f"the rule `{re.sub(r' *counter packets [0-9]+ bytes [0-9]+', '', rule)}`"
-                        if rule
-                        else "the policy"
-                    )
-                    fix = (
-                        f"nft delete rule {chain} handle {handle}"
-                        if rule
-                        else f"nft chain {chain} '{{ policy accept; }}'"
-                    )
-                    found.append(
-                        Check("PacketFilter", "error", f"{what} of the chain {chain} discarded the packets", fix)
-                    )
+                if rule := dropping_rule(line, addresses, own):
+                    found.append(rule)
                     return
+
+
+def dropping_rule(line: bytes, addresses: Sequence[str], own: set[str]) -> Check | None:
+    """Return the rule if a line of the trace says that it has discarded a packet from one of the `addresses`.
+
+    The host's owner may trace other packets. `own` collects the IDs of the check's, and is passed with each line.
+    """
+    text = line.decode(errors="replace")
+    if packet := _PACKET.match(text):
+        (own.add if packet[2] in addresses else own.discard)(packet[1])
+    if not (drop := _DROP.match(text)) or drop[1] not in own:
+        return None
+    _, chain, rule, handle = drop.groups()
+    what = f"the rule `{re.sub(r' *counter packets [0-9]+ bytes [0-9]+', '', rule)}`" if rule else "the policy"
+    fix = f"nft delete rule {chain} handle {handle}" if rule else f"nft chain {chain} '{{ policy accept; }}'"
+    return Check("PacketFilter", "error", f"{what} of the chain {chain} discarded the packets", fix)
 
 
 async def cause(host: Host, addresses: Sequence[str], subnets: Sequence[str]) -> Check | None:

@@ -27,15 +27,15 @@ class ReencryptSecrets(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
         for name in [full_name(each) async for page in kubernetes.pages("Secret") for each in page]:
-            await patch_secret(kubernetes, name, {})
+            await patch_object(kubernetes, "Secret", name, {})
         return DONE
 
 
-async def patch_secret(kubernetes: KubernetesClient, secret: str, patch: Object) -> None:
-    """Patch the Secret namespace/name, unless it has been deleted in the meantime."""
-    namespace, _, name = secret.partition("/")
+async def patch_object(kubernetes: KubernetesClient, kind: str, name: str, patch: Object) -> None:
+    """Patch the Secret or workload namespace/name, unless it has been deleted in the meantime."""
+    namespace, _, name = name.partition("/")
     try:
-        await kubernetes.patch("Secret", name, patch, namespace)
+        await kubernetes.patch(kind, name, patch, namespace, "v1" if kind == "Secret" else "apps/v1")
     except ApiError as error:
         if error.code != 404:
             raise

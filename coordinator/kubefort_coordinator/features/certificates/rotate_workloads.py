@@ -12,11 +12,12 @@ from kubefort.model.document import Object
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import clocks
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.clients.kubernetes.workloads import KEYS, KINDS, restart, rollout_status, uses_api
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait, wait_for_all
-from kubefort_coordinator.features.certificates.old_keys import patch_secret
+from kubefort_coordinator.features.certificates.old_keys import patch_object
 
 MAX_CONCURRENT = 5
 """The maximum number of workloads that restart concurrently."""
@@ -36,6 +37,19 @@ async def _mutable(coordinator: Coordinator, kind: str, fields: str) -> AsyncIte
     if skipped:
         message = f"immutable {kind}s keep the old keys until they are recreated: {format_names(skipped)}"
         coordinator.events.warn_rarely("", f"{kind}NotRotated", message)
+
+
+async def _mark(coordinator: Coordinator, kind: str, found: Object, patch: Object) -> bool:
+    """Patch an object. Report it and return False if it has no room for the annotation, which its owner decides."""
+    try:
+        await patch_object(coordinator.kubernetes(), kind, full_name(found), patch)
+    except ApiError as error:
+        if error.code not in (413, 422) or found["metadata"]["namespace"] == "kube-system":
+            raise
+        message = f"{kind} {full_name(found)} keeps the old keys until it is recreated: {error.message[:300]}"
+        coordinator.events.warn_rarely("", f"{kind}NotRotated", message)
+        return False
+    return True
 
 
 @dataclass(frozen=True)
@@ -80,8 +94,8 @@ class RestartPods(Phase):
                 if not uses_api(workload) or (metadata["namespace"] == "kube-system") is not system:
                     continue
                 patch = restart(workload, stamp)
-                if patch and len(waits) < MAX_CONCURRENT:
-                    await kubernetes.patch(kind, metadata["name"], patch, metadata["namespace"], "apps/v1")
+                if patch and len(waits) < MAX_CONCURRENT and not await _mark(coordinator, kind, workload, patch):
+                    continue
                 if why := "not started" if patch else rollout_status(workload):
                     waits.append(f"{kind} {metadata['namespace']}/{metadata['name']} to roll out ({why})")
             if waits:
@@ -97,7 +111,7 @@ class RenewTokens(Phase):
     title: ClassVar[str] = "Reissue service account token Secrets with the new key"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        rotation, kubernetes = coordinator.records.require_cluster().rotation, coordinator.kubernetes()
+        rotation = coordinator.records.require_cluster().rotation
         if rotation is None:
             return DONE
         stamp, waits = f"{rotation.done_at:.0f}", []
@@ -105,8 +119,8 @@ class RenewTokens(Phase):
             name = full_name(secret)
             if (secret["metadata"].get("annotations") or {}).get(KEYS) != stamp:
                 patch = {"metadata": {"annotations": {KEYS: stamp}}, "data": {"token": None}}
-                await patch_secret(kubernetes, name, patch)
-                waits.append(name)
+                if await _mark(coordinator, "Secret", secret, patch):
+                    waits.append(name)
             elif not (secret.get("data") or {}).get("token"):
                 waits.append(name)
         return wait_for_all([f"a new token in the Secret {name}" for name in waits], 2.0)

@@ -89,6 +89,8 @@ def test_a_packet_filter_is_named_and_its_removal_works(tmp_path: Path, harm: st
 def test_rule_that_drops_other_packets_is_not_named(tmp_path: Path) -> None:
     body = """
         sh("iptables -A INPUT -j DROP; ip -n b link set eth0 down")
+        sh("nft 'table ip site { chain c { type filter hook input priority -1; iif lo meta nftrace set 1; }; }'")
+        subprocess.Popen("curl -sm 2 127.0.0.1".split())  # the owner traces this one
         with subprocess.Popen("ip netns exec a curl -sm 2 10.244.0.1".split()):  # as with a forged source
             answer = await connect()
         print(len(answer.failures), answer.cause)

@@ -22,6 +22,8 @@ _SECTIONS = {
     *("containerStatuses", "initContainerStatuses", "state"),
 }
 """The maps and lists that have content in an outline."""
+_ANNOTATIONS = ("kubefort.io/keys", "kubernetes.io/config.mirror")
+"""What a key rotation and a drain read."""
 _COMPLETE = ("volumes", "tolerations", "containerStatuses", "initContainerStatuses")
 """A drain or a fence needs every item of these lists."""
 
@@ -46,6 +48,6 @@ def _outline(value: Any, section: str = "spec") -> Any:
     if isinstance(value, list):
         return [_outline(each) for each in value[:count]]
     if isinstance(value, dict):
-        keys = (key for key in value if section != "annotations" or key.startswith(("kubefort.io/", "kubernetes.io/")))
+        keys = (key for key in value if section != "annotations" or key in _ANNOTATIONS)
         return {key: _outline(value[key], key) for key in islice(keys, count)}
     return value[:MAX_TEXT] if isinstance(value, str) else value

@@ -17,9 +17,12 @@ _MAX_DEPTH = 100
 
 
 def parse(body: bytes) -> Any:
-    """Parse JSON. The author of an object can nest its managedFields too deeply for Python; those parts become null."""
+    """Parse JSON. The API server passes on managedFields as their author wrote them, which Python may not accept.
+
+    Invalid UTF-8 is replaced, long numbers are cut, and parts that are nested too deeply become null.
+    """
     with contextlib.suppress(RecursionError):
-        return json.loads(body)
+        return _loads(body)
     kept, start, depth = [], 0, 0
     for token in _TOKEN.finditer(body):
         if token[0] in b"[{":
@@ -30,7 +33,11 @@ def parse(body: bytes) -> Any:
             if depth == _MAX_DEPTH:
                 start = token.end()
             depth -= 1
-    return json.loads(b"".join(kept) + (b"" if depth else body[start:]))
+    return _loads(b"".join(kept) + (b"" if depth else body[start:]))
+
+
+def _loads(body: bytes) -> Any:
+    return json.loads(body.decode(errors="replace"), parse_int=lambda digits: int(digits[:100]))
 
 
 def with_printable_status(document: Object, body: bytes) -> Object:

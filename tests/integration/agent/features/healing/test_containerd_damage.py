@@ -223,6 +223,22 @@ async def test_layer_stays_while_another_image_on_it_could_not_be_unpacked_again
     assert (await running.findings(), running.store.snapshots) == ([findings.IMAGE_DAMAGED.id], before)
 
 
+async def test_image_of_the_bundle_waits_for_no_other_image_on_its_layer(running: Node) -> None:
+    running.container(SIBLING)
+    running.registry.close()
+    running.crash(APP)
+    running.spec = msgspec.structs.replace(
+        running.spec, artifacts=(running.pause, msgspec.structs.replace(running.pause, name="app", ref=APP))
+    )
+    own = [*image_repair.content_of(running.host, running.store, running.store.images[SIBLING]).layers.values()][-1]
+    running.host.path(running.store.blob(own)).unlink()
+    for file in running.copies("base"):
+        damage(file, "empty")
+    await running.findings()
+    assert {file.read_bytes() for file in running.copies("base")} == {BINARY}
+    assert [each.severity for each in running.report.status().warnings] == ["warning"]  # about the other image
+
+
 async def test_pod_without_a_container_leads_to_a_damaged_manifest(running: Node) -> None:
     running.container(PAUSE, "sandbox", runs=True)
     manifest = running.host.path(running.store.blob(running.store.images[APP]))

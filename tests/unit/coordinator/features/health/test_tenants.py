@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 from kubefort.errors import TimedOut
 from kubefort.model.health import Reason
-from kubefort_coordinator.core.clients.kubernetes.client import Refusal
+from kubefort_coordinator.core.clients.kubernetes.client import ApiError, Refusal
 from kubefort_coordinator.core.engine.phase import DONE
-from kubefort_coordinator.features.certificates.rotate_workloads import PublishCABundle
+from kubefort_coordinator.features.certificates.rotate_workloads import PublishCABundle, RestartPods
 from kubefort_coordinator.features.health import network, replacements
 
 
@@ -56,3 +56,12 @@ async def test_a_rotation_reports_an_immutable_object_instead_of_waiting(immutab
     coordinator.kubernetes().pages, coordinator.credentials.ca().certificate = outdated, "new"
     assert (await PublishCABundle().run(coordinator) == DONE) is immutable
     assert coordinator.events.warn_rarely.called is immutable
+
+
+async def test_a_rotation_reports_a_workload_without_room_for_its_mark() -> None:
+    workload = {"metadata": {"name": "full", "namespace": "shop"}, "spec": {"template": {"spec": {}}}}
+    coordinator, api = mock.Mock(), mock.AsyncMock()
+    coordinator.kubernetes.return_value, coordinator.credentials.ca().certificate = api, "new"
+    api.list.return_value, api.patch.side_effect = [workload], ApiError(422, "Invalid", "too long")
+    assert await RestartPods().run(coordinator) == DONE
+    assert "shop/full" in coordinator.events.warn_rarely.call_args.args[2]
