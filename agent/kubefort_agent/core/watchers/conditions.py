@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kubefort.model.spec import NodeSpec
 from kubefort.model.status import Condition
@@ -38,7 +38,7 @@ class ConditionWatcher(HostWatcher):
         self._probed, self._lock = SharedEvent(), threading.Lock()
         self._reported_for: object = None
 
-    async def expect(self, spec: NodeSpec, outcome: Outcome) -> None:
+    async def expect(self, spec: NodeSpec, outcome: Outcome, keeps_failing: Callable[[], bool]) -> None:
         """Set the probes after a pass. If the spec or the host changed, old results are void: wait for new ones."""
         if spec is self._expected[0] and not (outcome.applied or outcome.removed):
             return
@@ -46,7 +46,7 @@ class ConditionWatcher(HostWatcher):
         self.due.set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
-                while self._expected[1] and self._reported_for is not self._expected:
+                while self._expected[1] and self._reported_for is not self._expected and not keeps_failing():
                     self._probed.clear()
                     await self._probed.wait()
         if self._reported_for is not self._expected:
@@ -70,3 +70,4 @@ class ConditionWatcher(HostWatcher):
             failed = {each.name: each for each in self._report.last_conditions if each.failed}
             unknown = (Condition(each.component, False, "not probed", unknown=True) for each in self._expected[1])
             self._report.conditions([failed.get(each.name, each) for each in unknown])
+        self._probed.set()

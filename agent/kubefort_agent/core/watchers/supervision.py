@@ -39,7 +39,7 @@ class Watchers:
         for each in self._all:
             if outcome.applied and each.follows_changes:
                 each.due.set()
-        await self[ConditionWatcher].expect(spec, outcome)
+        await self[ConditionWatcher].expect(spec, outcome, lambda: ConditionWatcher.name in self.supervisor.failing)
 
     async def _run(self, watcher: HostWatcher) -> None:
         try:

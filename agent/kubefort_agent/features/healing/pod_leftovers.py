@@ -13,6 +13,7 @@ from pathlib import Path
 
 from kubefort.system import files
 from kubefort.system.paths import KUBELET
+from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.reconcile.report import is_paused
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
@@ -68,7 +69,10 @@ class LeftoverWatcher(HostWatcher):
         if pod_networks.is_adding(host):
             return
         used = await pod_networks.assigned(host)
-        sandboxes, running = await host.containerd.containers(), host.containerd.tasks()
+        try:
+            sandboxes, running = await host.containerd.containers(), host.containerd.tasks()
+        except CommandFailed:  # the probe of containerd reports that
+            return
         for result in host.path(RESULTS).glob("*"):
             used |= pod_networks.cached_addresses(result) if _sandbox(result.name) in running else set()
         starting = {each.sandbox for each in self._seen if pod_networks.address_of(each.path.name) in used}

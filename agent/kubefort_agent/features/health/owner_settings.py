@@ -20,5 +20,5 @@ class SettingsWatcher(HostWatcher):
             else:
                 if self._report.converged and self._spec() is spec:
                     self._report.warn(name, tuple(found))
-        if errors:
+        if errors and self._report.converged:
             raise errors[0]

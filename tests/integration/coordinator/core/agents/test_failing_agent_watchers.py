@@ -28,7 +28,7 @@ from tests.support.kfctl.fixes import findings
 @pytest.fixture
 async def idle_agent(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
     """An agent that manages one file and probes one component, and is not running yet."""
-    monkeypatch.setattr(conditions, "WAIT_S", 0.1)
+    monkeypatch.setattr(conditions, "WAIT_S", 600.0)  # a pass must not wait for a watcher that keeps failing
     monkeypatch.setattr("kubefort_agent.core.reconcile.reconciler.TICK", 0.1)
     monkeypatch.setattr("kubefort_agent.core.link.stream.ACCEPT_S", 0.0)
     world.coordinator.records.put_cluster(CLUSTER)

@@ -35,5 +35,7 @@ async def test_components_are_not_healthy_after_a_change_until_they_are_probed(
     monkeypatch.setattr(conditions, "WAIT_S", 0.0)
     report, probes = Report("cp1", host.root), (Probe("etcd", ""), Probe("kubelet", ""))
     report.conditions([Condition("etcd", True), Condition("kubelet", False)])
-    await conditions.ConditionWatcher(Scope(host, report, make_spec, lambda _: probes)).expect(make_spec(), Outcome())
+    await conditions.ConditionWatcher(Scope(host, report, make_spec, lambda _: probes)).expect(
+        make_spec(), Outcome(), lambda: False
+    )
     assert [(each.ok, each.unknown) for each in report.status().conditions] == [(False, True), (False, False)]
