@@ -71,6 +71,7 @@ class Outcome:
     Attributes:
         checked: The resources that were checked.
         applied: (resource key, the diff that was fixed) for each applied resource.
+        unfinished: Resource key → its diff before it was applied, if differences have remained.
         removed: The keys of the removed resources.
         pending: The remaining differences.
         failed: The resources that could not be checked or applied.
@@ -80,6 +81,7 @@ class Outcome:
 
     checked: list[Resource] = field(default_factory=list)
     applied: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
+    unfinished: dict[str, tuple[str, ...]] = field(default_factory=dict)
     removed: list[str] = field(default_factory=list)
     pending: list[Pending] = field(default_factory=list)
     failed: list[Resource] = field(default_factory=list)
@@ -155,6 +157,7 @@ async def converge(
                 raise result
             elif result:
                 outcome.pending += result
+                outcome.unfinished[resource.key] = found
             else:
                 outcome.applied.append((resource.key, found))
     return outcome

@@ -102,6 +102,7 @@ class Reconciler:
         self._drift = DriftWatcher(host.root, self._wake.set)
         self._synced: dict[str, tuple[Resource, float]] = {}
         self._expiring: dict[str, object] = {}  # the files of the resources that expire, when last in sync
+        self._unreported: dict[str, tuple[tuple[str, ...], str, float]] = {}  # the arguments of Report.applied
         self._checked: tuple[int, tuple[Check, ...]] | None = None
         self._built: tuple[NodeSpec, tuple[Resource, ...]] | None = None
         self._busy, self._routes_due = True, False
@@ -281,11 +282,13 @@ class Reconciler:
     def _report_applied(self, outcome: Outcome, intact: Collection[str], *, repair: bool) -> None:
         """Say why each resource was applied. With `repair`, the host has been in sync with this spec before.
 
-        Nothing has changed the files of the `intact` resources, so they were due for renewal.
+        Nothing has changed the files of the `intact` resources, so they were due for renewal. A resource that still
+        differs is reported once it is in sync, which may need no second change.
         """
-        after_plan = False
-        for key, diff in outcome.applied:
-            resource, known = next(r for r in outcome.checked if r.key == key), self._synced.get(key)
+        after_plan, applied = False, dict(outcome.applied)
+        changed = applied | outcome.unfinished
+        for resource in (each for each in outcome.checked if each.key in changed):
+            key, known = resource.key, self._synced.get(resource.key)
             touched = self._drift.since.get(key, 0.0)
             if repair and not self._synced:
                 reason = RESTORED_AT_START
@@ -293,7 +296,9 @@ class Reconciler:
                 reason, after_plan = CHANGE_APPLIED, True  # the resources that follow may depend on this one
             else:
                 reason = DRIFT_REPAIRED
-            self.report.applied(key, diff, reason, touched)
+            self._unreported.setdefault(key, (changed[key], reason, touched))
+        for key in [each for each in self._unreported if outcome.in_sync or each in applied]:
+            self.report.applied(key, *self._unreported.pop(key))
 
     def _remember(self, resources: Sequence[Resource], outcome: Outcome) -> None:
         """Schedule each resource's next check: the next pass, unless all are in sync."""

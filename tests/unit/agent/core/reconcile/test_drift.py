@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from kubefort.model.spec import Artifact
@@ -28,7 +29,7 @@ from kubefort_agent.system import Host
 from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, Signer
 from tests.support.agent.kernel_routes import FakeRoutes
-from tests.support.agent.reconciler import SPEC, Life, Wanted
+from tests.support.agent.reconciler import SPEC, Eager, Life, Wanted, file
 
 SOON, LATER = 10.0, 60.0
 """Deadlines in seconds: for files and systemd, and for state that must be polled from another process."""
@@ -221,3 +222,14 @@ async def test_drift_is_repaired_in_time_and_reported(
     passed = 2 * case.seconds
     assert await life.cycle()
     assert life.events() == []
+
+
+async def test_repair_is_reported_if_its_resource_settles_later(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    life = Life(host, Wanted(file("a")))
+    assert await life.cycle(SPEC)
+    diffs = iter([("is disabled",), ("is deactivating",), ()])
+    monkeypatch.setattr(Eager, "diff", mock.AsyncMock(side_effect=diffs))
+    life.report.events.clear()
+    assert (await life.cycle(), life.events()) == (False, [])
+    assert await life.cycle()
+    assert [(each.reason, each.diff) for each in life.report.events] == [("DriftRepaired", ("is disabled",))]
