@@ -15,6 +15,9 @@ import os
 
 _CONNECT_ERRORS = (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT)
 
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError, RecursionError, OverflowError)
+"""What parsing a document and looking into it can raise, besides the parser's own errors."""
+
 
 class KubefortError(Exception):
     """An error with a one-sentence message and an optional hint that says how to fix it."""

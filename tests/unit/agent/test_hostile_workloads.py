@@ -12,7 +12,11 @@ from kubefort.model import crash_signatures
 from kubefort.system import files
 from kubefort.system.mounts import Mounts
 from kubefort_agent.features.healing.layers import Comparer
+from kubefort_agent.system import Host
+from kubefort_agent.system.kubelet import manifests
 from kubefort_agent.system.mounts import mounted_below
+from kubefort_agent.system.network import pod_networks
+from kubefort_agent.system.runtimes import docker
 
 from tests.support.servers.mirror import sha256, tarball
 
@@ -32,6 +36,14 @@ def test_any_byte_may_be_in_a_mount_table(tmp_path: Path, name: bytes) -> None:
 def test_only_octal_escapes_are_decoded(tmp_path: Path, field: bytes, name: str) -> None:
     files.write(tmp_path / "proc/self/mounts", b"/dev/sda /x/%s ext4 rw 0 0\n" % field)
     assert mounted_below(tmp_path, ("/x",)) == [f"/x/{name}"]
+
+
+@pytest.mark.parametrize("content", [b"[" * 100_000, b'a: "\\Uffffffff"'], ids=["deep", "overflow"])
+def test_malformed_host_file_has_no_settings(tmp_path: Path, content: bytes) -> None:
+    for name in ("docker/daemon.json", "cni/net.d/a.conf", "kubernetes/manifests/etcd.yaml"):
+        files.write(tmp_path / "etc" / name, content)
+    found = docker.home(Host(tmp_path)), pod_networks.network(Host(tmp_path)), manifests.arguments(tmp_path, "etcd")
+    assert found == (Path("/var/lib/docker"), "", None)
 
 
 @pytest.mark.parametrize("later", ["a", ".wh.a", "a/.wh.b"])

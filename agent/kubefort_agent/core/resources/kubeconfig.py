@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 import yaml
 from kubefort.config import kubectl_yaml
+from kubefort.errors import MALFORMED
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.system import files
 
@@ -130,7 +131,7 @@ def parsed(text: bytes) -> tuple[object, bytes, bytes]:
         user = found["users"][0]["user"]
         certificate, key = (base64.b64decode(user.get(f"client-{name}-data", "")) for name in ("certificate", "key"))
         return found, certificate, key
-    except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError) as error:
+    except (yaml.YAMLError, *MALFORMED) as error:
         raise ValueError("is not a valid kubeconfig with a user entry") from error
 
 

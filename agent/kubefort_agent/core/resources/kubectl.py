@@ -7,7 +7,7 @@ from pathlib import Path
 
 import yaml
 from kubefort.config import kubectl, kubectl_yaml
-from kubefort.errors import KubefortError
+from kubefort.errors import MALFORMED, KubefortError
 from kubefort.system import files
 from kubefort.system.paths import KUBERNETES
 
@@ -45,7 +45,7 @@ class KubectlConfig(Resource):
         try:
             config = yaml.safe_load(host.path(ADMIN).read_bytes())
             config["clusters"][0]["cluster"]["server"] = self.server
-        except (yaml.YAMLError, LookupError, TypeError) as error:
+        except (yaml.YAMLError, *MALFORMED) as error:
             raise KubefortError(f"{ADMIN} is not a valid kubeconfig") from error
         return kubectl_yaml.dump(config, sort_keys=False)
 

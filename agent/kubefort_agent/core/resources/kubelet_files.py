@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.errors import MALFORMED
 from kubefort.system import files
 from kubefort.system.paths import KUBELET
 
@@ -64,5 +65,5 @@ class KubeletFiles(Resource):
 def _policy_of(checkpoint: Path) -> object:
     try:
         return json.loads(checkpoint.read_bytes())["policyName"]
-    except (FileNotFoundError, ValueError, LookupError, TypeError):
+    except (FileNotFoundError, *MALFORMED):
         return None

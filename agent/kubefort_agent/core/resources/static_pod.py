@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 import yaml
 from kubefort.disks import etcd_would_found
+from kubefort.errors import MALFORMED
 from kubefort.kubeadm.names import READ_AT_START
 from kubefort.model import reasons
 from kubefort.system import files
@@ -126,7 +127,7 @@ def essence(manifest: bytes) -> bytes:
     """
     try:
         return yaml.safe_dump(_essence(yaml.safe_load(manifest)), width=1_000_000).encode()
-    except yaml.YAMLError:
+    except (yaml.YAMLError, *MALFORMED):
         return manifest
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from kubefort import findings
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import MALFORMED, KubefortError, Refused
 from kubefort.model import reasons
 from kubefort.model.spec import Artifact
 from kubefort.model.status import Check, Severity
@@ -250,7 +250,7 @@ def content_of(host: Host, store: Store, image: str) -> Content:
 
     try:
         return content(image)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+    except MALFORMED as error:
         raise NotChecked("its manifest or configuration has an unexpected form") from error
 
 

@@ -8,13 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from kubefort.errors import MALFORMED
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.spec import NodeSpec
 from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.system.unit_files import read
 
-_MALFORMED = (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, RecursionError, StopIteration)
+_MALFORMED = (yaml.YAMLError, StopIteration, *MALFORMED)
 
 
 def own_pods(spec: NodeSpec) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kubefort.errors import MALFORMED
 from kubefort.system import files, syscalls
 
 from kubefort_agent.system.host import Host
@@ -58,7 +59,7 @@ def running(host: Host) -> list[Attachment]:
     tasks = host.containerd.tasks() if names else set()
     found = []
     for name in (name for name in names if name.rsplit("-", 2)[-2] in tasks):
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):  # torn, or just deleted
+        with contextlib.suppress(OSError, *MALFORMED):  # torn, or just deleted
             found.append(_read(host.path(RESULTS) / name))
     return found
 

@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from kubefort.errors import MALFORMED
 from kubefort.system.process import run
 
 from kubefort_agent.system import mounts, processes
@@ -36,7 +37,7 @@ def network(host: Host) -> str:
     """Return the name of the pods' network, or "". containerd uses the first configuration; others are not for pods."""
     paths = host.path(CNI_CONFIGURATIONS).glob("*")
     first = min((path for path in paths if path.suffix in (".conf", ".conflist", ".json")), default=None)
-    with contextlib.suppress(ValueError, LookupError, TypeError):
+    with contextlib.suppress(*MALFORMED):
         name = json.loads(first.read_bytes())["name"] if first else ""
         return name if re.fullmatch(r"[A-Za-z0-9][\w.-]*", name) else ""
     return ""
@@ -110,6 +111,6 @@ def _tables(host: Host) -> tuple[str, ...]:
 
 def cached_addresses(result: Path) -> set[Address]:
     """Return the addresses in a cached result. A sandbox with a network stack of its own (gVisor) has no others."""
-    with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError, AttributeError):
+    with contextlib.suppress(FileNotFoundError, *MALFORMED):
         return {ipaddress.ip_interface(each["address"]).ip for each in json.loads(result.read_bytes())["result"]["ips"]}
     return set()

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kubefort.errors import KubefortError, TimedOut, Unavailable, describe
+from kubefort.errors import MALFORMED, KubefortError, TimedOut, Unavailable, describe
 from kubefort.model.log import LogLine, LogQuery
 from kubefort.system.paths import STATE
 from kubefort.system.process import CommandFailed
@@ -49,7 +49,7 @@ RETRY_INTERVAL_S = 1.0
 
 def home(host: Host) -> Path:
     """Return Docker's data directory, as a host path."""
-    with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
+    with contextlib.suppress(FileNotFoundError, *MALFORMED):
         return Path(json.loads(host.path("/etc/docker/daemon.json").read_bytes())["data-root"])
     return Path("/var/lib/docker")
 

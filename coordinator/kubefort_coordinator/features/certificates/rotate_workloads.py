@@ -40,7 +40,7 @@ async def _mutable(coordinator: Coordinator, kind: str, fields: str) -> AsyncIte
 
 
 async def _mark(coordinator: Coordinator, kind: str, found: Object, patch: Object) -> bool:
-    """Patch an object. Report it and return False if it has no room for the annotation, which its owner decides."""
+    """Patch an object. Report it and return False if its owner has made it too large for our annotation."""
     try:
         await patch_object(coordinator.kubernetes(), kind, full_name(found), patch)
     except ApiError as error:

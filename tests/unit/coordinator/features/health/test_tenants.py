@@ -58,7 +58,7 @@ async def test_a_rotation_reports_an_immutable_object_instead_of_waiting(immutab
     assert coordinator.events.warn_rarely.called is immutable
 
 
-async def test_a_rotation_reports_a_workload_without_room_for_its_mark() -> None:
+async def test_a_rotation_reports_a_workload_that_is_too_large_for_its_mark() -> None:
     workload = {"metadata": {"name": "full", "namespace": "shop"}, "spec": {"template": {"spec": {}}}}
     coordinator, api = mock.Mock(), mock.AsyncMock()
     coordinator.kubernetes.return_value, coordinator.credentials.ca().certificate = api, "new"
