@@ -143,7 +143,8 @@ def test_each_mistake_is_named_and_stays_the_same(rack: Rack) -> None:
         (BgpFailure.NO_ANSWER, rack.agent(peers=signed)),
         (BgpFailure.REJECTED, rack.agent(known, "shutdown")),
         (BgpFailure.UNREACHABLE, rack.agent(peers=(BgpPeer("10.99.1.200", 65001),))),
-        (BgpFailure.UNREACHABLE, rack.agent(peers=(BgpPeer("fd99:1::200", 65001),))),
+        # Linux does not report a failed neighbor discovery to a socket that is bound to an interface, as BIRD's is.
+        (BgpFailure.NO_ANSWER, rack.agent(peers=(BgpPeer("fd99:1::200", 65001),))),
         (BgpFailure.REFUSED, rack.agent(peers=(BgpPeer("10.99.1.11", 65001),))),
         (BgpFailure.NOT_ADJACENT, rack.agent(peers=(BgpPeer("10.99.2.1", 65001),))),
     ]
