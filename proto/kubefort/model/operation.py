@@ -44,6 +44,7 @@ class GateSettings(Document, frozen=True):
             host's local time. If empty, any time.
         command: An optional command with arguments that must exit with 0 on the leader's host.
         script: The content of the command's first word, if that is a script. Any leader runs this copy instead.
+        min_pod_uptime_s: How long the pods that moved to the first changed worker must run before another one changes.
     """
 
     settle_s: float = rollout_defaults.MIN_HEALTHY_S
@@ -54,6 +55,7 @@ class GateSettings(Document, frozen=True):
     command: tuple[str, ...] = ()
     script: str = ""
     ignored_workloads: tuple[str, ...] = ()
+    min_pod_uptime_s: float = rollout_defaults.MIN_POD_UPTIME_S
 
 
 class Split(Document, frozen=True):
@@ -289,7 +291,11 @@ class DrainSettings(Document, frozen=True):
         scheduled: The settings come from rebootSchedule, so errors name no flags.
         confirmed: The operator has agreed to the losses of the plan (see Loss), and to more of the same kinds: pods
             are replaced and deployed during a rollout.
-        allow_downtime: The plan has listed a "downtime" for that confirmation, or the operator did not want to see it.
+        downtime: The `workload` of each "downtime" loss that the confirmation covers. Its last ready pod may be evicted.
+        answered: The operator typed the confirmation. Otherwise, `downtime` covers a workload only if all its pods are
+            ready when the drain of their node begins.
+        ignored_workloads: Shell patterns of the form NAMESPACE or NAMESPACE/NAME, for a drain outside a rollout. The
+            last ready pod of these workloads may be evicted. A rollout uses GateSettings.ignored_workloads.
     """
 
     timeout_s: float = rollout_defaults.DRAIN_TIMEOUT_S
@@ -300,6 +306,9 @@ class DrainSettings(Document, frozen=True):
     scheduled: bool = False
     confirmed: bool = False
     allow_downtime: bool = False
+    downtime: tuple[str, ...] = ()
+    answered: bool = False
+    ignored_workloads: tuple[str, ...] = ()
 
     def for_repair(self, is_repair: bool = True) -> DrainSettings:
         """Return the settings for a repair, which must not wait until pods can be created: it may be what they need."""
@@ -503,10 +512,14 @@ class Loss(Document, frozen=True):
             while. "data" is anything else that is deleted, "credentials" a secret value that is replaced, and "service"
             something that its clients can no longer use. "unchecked" means that the list may be incomplete.
         message: What is affected, in one line.
+        workload: For "downtime", the workload as "KIND NAMESPACE/NAME". It is "" in a line that only counts others.
+        degraded: For "downtime", whether the workload lacks ready pods already. --yes does not cover such a loss.
     """
 
     kind: Literal["emptydir", "local-volume", "downtime", "data", "credentials", "service", "unchecked"]
     message: str
+    workload: str = ""
+    degraded: bool = False
 
 
 class OperationState(Document, frozen=True):

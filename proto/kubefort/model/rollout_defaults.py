@@ -6,6 +6,7 @@ GateName = Literal["nodes", "etcd", "pods", "errors", "connectivity"]
 """A gate's checks: nodes and API servers ready, etcd healthy; pod readiness, API errors and connectivity no worse."""
 
 MIN_HEALTHY_S = 2.0
+MIN_POD_UPTIME_S = 30.0
 GATE_TIMEOUT_S = 600.0
 DRAIN_TIMEOUT_S = 600.0
 ON_DRAIN_TIMEOUT: Final = "stop"
