@@ -42,8 +42,8 @@ from kubefort_agent.core.reconcile.ledger import Entry
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.vip.sequence_store import _Saved
-from kubefort_coordinator.core.checks.pods_gate import StakesRecord
 from kubefort_coordinator.core.operations.registry import operation_types, planners
+from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
 from kubefort_coordinator.core.state.records import documents
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.addons.records import AddonRecord
@@ -99,7 +99,8 @@ DOCUMENTS: dict[str, Any] = {
     "store/request": documents.CSRRecord,
     "store/operation": documents.OperationRecord,
     "store/phase": PhaseState,
-    "store/stakes": StakesRecord,
+    "store/stakes": BatchStakes,
+    "store/workload-baseline": WorkloadBaseline,
     "store/addon": AddonRecord,
     "store/snapshot": SnapshotRecord,
     "store/boot": BootRecord,

@@ -12,6 +12,7 @@ from kubefort.model.operation import (
     DrainSettings,
     GateSettings,
     ResetArguments,
+    RolloutOptions,
     UpgradeArguments,
 )
 from kubefort.model.spec import NodeSpec
@@ -84,15 +85,18 @@ Point = Install | Verify | AfterBootstrap | BeforeJoin | BeforeRemoval | BeforeU
 class Drain(NamedTuple):
     """An operation drains these hosts. Feature.blockers gets all of them for a plan.
 
-    With `maintenance`, they return to service and need their DaemonSet pods, and the only node is not drained.
-    `gate` is that of the rollout.
+    Attributes:
+        maintenance: The hosts return to service and need their DaemonSet pods, and the only node is not drained.
+        ends_pods: A reboot or a removal follows.
+        kind, options: For the plan of a rollout, the kind of its operation and its options.
     """
 
     hosts: tuple[str, ...]
     settings: DrainSettings
     maintenance: bool = False
-    reboots: bool = False
-    gate: GateSettings = GateSettings()
+    ends_pods: bool = False
+    kind: str | None = None
+    options: RolloutOptions = RolloutOptions()
 
 
 class Evict(NamedTuple):

@@ -65,11 +65,13 @@ class Split(Document, frozen=True):
         step: The title of a phase that changes the batch.
         first: The hosts that take its place. The remaining hosts follow in new batches.
         failed: Those batches grow from one host again.
+        last: Hosts that go after all others of their role and group.
     """
 
     step: str
     first: tuple[str, ...]
     failed: bool = False
+    last: tuple[str, ...] = ()
 
 
 R = TypeVar("R", bound="RolloutOptions")

@@ -1,80 +1,53 @@
-"""The gate `pods`: hold a rollout to account for the pods that it can have broken, and for no others.
-
-Before each batch, the rollout records the ready pods that are at stake:
-
-    those on the hosts of the batch and of earlier batches
-    those in kube-system
-    all pods, if the batch is a control-plane host or has canaries
-
-Afterwards, their controllers must have as many ready pods again, unless they want fewer or a user has changed them.
-Pods that were not ready, and controllers that are new, never count.
-"""
+"""The gate `pods`: read the cluster, keep the running rollout's records, and apply core.rules.health to them."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from itertools import accumulate, takewhile
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
-from kubefort.model.document import Document, Object, encode
-from kubefort.model.operation import GateSettings
+from kubefort.model.operation import DrainSettings, GateSettings
 from kubefort.model.phases import GATE
+from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes import owners
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.clients.kubernetes.drain import AT_ONCE
-from kubefort_coordinator.core.clients.kubernetes.owners import Group, Groups, Owner
+from kubefort_coordinator.core.clients.kubernetes.owners import Owner
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.rules import health, reader
+from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
+from kubefort_coordinator.core.rules.view import Pod, View
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.records.table import Table
-from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 
-MAX_RECORD_BYTES = 768 * 1024
-"""The record must be smaller than the largest request to etcd. It holds about 5,000 controllers."""
-READ_OWNERS_S = 20.0
+STAKES_TABLE = Table("stakes", BatchStakes, key=lambda record: record.kind)
+BASELINE_TABLE = Table("workload-baseline", WorkloadBaseline, key=lambda record: record.kind)
+CONTINUE_S = 86400.0
+"""For this long after a rollout has stopped, a new one of its kind continues its baseline."""
 
 
-class Stake(Document, frozen=True, array_like=True):
-    """The ready pods of one controller before a batch.
+class UptimeWatch:
+    """Measures for how long pods have been ready without a restart. A new coordinator starts at 0.
 
-    Attributes:
-        ready, at_stake, displaced: The number of all of them, of those at stake, and of those on the batch's hosts.
-        newest: When its newest pod was created. A later one is a replacement, so it is at stake too.
-        spec_hash: See `owners.spec_hash`; "" if changes do not matter or are unknown.
+    The pods' own timestamps are not used, because they come from other hosts' clocks.
     """
 
-    owner: Owner
-    workload: Owner
-    ready: int
-    at_stake: int
-    displaced: int
-    newest: str
-    keeps_running: bool
-    spec_hash: str = ""
+    def __init__(self) -> None:
+        self._ready_since: dict[tuple[str, int], float] = {}
+
+    def observe(self, pods: Iterable[Pod], now: float) -> health.Uptimes:
+        """Return the uptimes of these pods, and forget all others. `now` is in monotonic seconds."""
+        runs = [(pod.uid, pod.restarts) for pod in pods if pod.is_ready]
+        self._ready_since = {run: self._ready_since.get(run, now) for run in runs}
+        return {uid: now - since for (uid, _), since in self._ready_since.items()}
 
 
-class StakesRecord(Document, frozen=True):
-    """What is at stake in the current batch. It belongs to a `kind` of operation, so a new attempt can continue it.
-
-    Attributes:
-        previous, changed: The hosts of the batch before this one, and those of all batches including this one.
-    """
-
-    kind: str
-    stakes: tuple[Stake, ...] = ()
-    batch: tuple[str, ...] = ()
-    previous: tuple[str, ...] = ()
-    changed: tuple[str, ...] = ()
-    everywhere: bool = False
-
-
-STAKES_TABLE = Table("stakes", StakesRecord, key=lambda each: each.kind)
+# The running rollout
 
 
 def running_rollout(coordinator: Coordinator) -> OperationRecord | None:
     """Return the running operation that has gates. Two rollouts never run at the same time."""
-    running = coordinator.records.running()
-    return next((each for each in running if any(phase.name == GATE for phase in each.state.phases)), None)
+    for operation in coordinator.records.running():
+        if any(phase.name == GATE for phase in operation.state.phases):
+            return operation
+    return None
 
 
 def settings(coordinator: Coordinator) -> GateSettings:
@@ -83,97 +56,131 @@ def settings(coordinator: Coordinator) -> GateSettings:
     return msgspec.convert(running.arguments.get("gate", {}) if running else {}, GateSettings)
 
 
-def recorded(coordinator: Coordinator) -> StakesRecord:
-    """Return the record of the running rollout, without what the operator skips. It is empty before the first batch."""
-    running, gate = running_rollout(coordinator), settings(coordinator)
-    kind = running.state.kind if running else ""
-    found = None if "pods" in gate.ignored else STAKES_TABLE.get(coordinator.records, kind)
-    if found is None:
-        return StakesRecord(kind)
-    stakes = (each for each in found.stakes if not each.workload.matches(gate.ignored_workloads))
-    return msgspec.structs.replace(found, stakes=(*stakes,)) if gate.ignored_workloads else found
+def drain_settings(coordinator: Coordinator) -> DrainSettings:
+    """Return the settings of the running rollout's drains, as in `with_ignored_workloads`."""
+    running = running_rollout(coordinator)
+    drain = msgspec.convert(running.arguments.get("drain", {}) if running else {}, DrainSettings)
+    return with_ignored_workloads(drain, settings(coordinator))
+
+
+def with_ignored_workloads(drain: DrainSettings, gate: GateSettings) -> DrainSettings:
+    """Return the settings of a drain that also skips the workloads that its rollout's gates skip."""
+    return replace(drain, ignored_workloads=(*drain.ignored_workloads, *gate.ignored_workloads))
+
+
+def _kind(coordinator: Coordinator) -> str:
+    running = running_rollout(coordinator)
+    return running.state.kind if running else ""
+
+
+# Its records
+
+
+def stakes(coordinator: Coordinator) -> BatchStakes:
+    """Return what is at stake in the running rollout. It is empty before the first batch."""
+    kind = _kind(coordinator)
+    return STAKES_TABLE.get(coordinator.records, kind) or BatchStakes(kind)
+
+
+def baseline(coordinator: Coordinator) -> WorkloadBaseline | None:
+    """Return the baseline of the running rollout, or None before the first batch."""
+    return BASELINE_TABLE.get(coordinator.records, _kind(coordinator))
 
 
 def forget(coordinator: Coordinator) -> None:
-    """Delete the record of the running rollout."""
-    if running := running_rollout(coordinator):
-        STAKES_TABLE.delete(coordinator.records, running.state.kind)
+    """Delete the records of the running rollout."""
+    kind = _kind(coordinator)
+    STAKES_TABLE.delete(coordinator.records, kind)
+    BASELINE_TABLE.delete(coordinator.records, kind)
 
 
-async def record(coordinator: Coordinator, groups: Groups, batch: tuple[str, ...], *, everywhere: bool) -> None:
-    """Record what is at stake in the next batch. Raises the client's errors."""
-    api, last = coordinator.kubernetes(), recorded(coordinator)
-    new = StakesRecord(
-        last.kind,
-        batch=batch,
-        previous=last.batch if {*last.batch}.isdisjoint(batch) else last.previous,
-        changed=(*dict.fromkeys((*last.changed, *batch)),),
-        everywhere=everywhere,
-    )
-    stakes = in_turns(_stakes(groups, new), lambda each: each.owner.namespace)
-    stakes.sort(key=lambda each: not each.displaced)
-    sizes = takewhile(lambda size: size < MAX_RECORD_BYTES, accumulate(len(encode(each)) + 16 for each in stakes))
-    kept = {str(position): stakes[position] for position, _ in enumerate(sizes)}
+def start_again(coordinator: Coordinator) -> None:
+    """Delete the records that an earlier rollout has left, except for the baseline of one that has just stopped.
 
-    async def with_hash(key: str) -> None:
-        if found := await owners.read_owner(api, kept[key].owner):
-            kept[key] = msgspec.structs.replace(kept[key], spec_hash=owners.spec_hash(kept[key].owner, found))
-
-    # The pods of a ReplicaSet or a Job never change.
-    mutable = (key for key, each in kept.items() if each.owner.kind not in ("ReplicaSet", "Job", "Pod"))
-    others = (key for key in mutable if kept[key].owner not in owners.OWN)
-    await fan_out(others, with_hash, timeout=None, at_once=AT_ONCE, total=READ_OWNERS_S)
-    STAKES_TABLE.put(coordinator.records, msgspec.structs.replace(new, stakes=(*kept.values(),)))
+    Otherwise the workloads that it broke would count as broken before, and a second try would break the other hosts.
+    """
+    kind = _kind(coordinator)
+    STAKES_TABLE.delete(coordinator.records, kind)
+    if not has_just_stopped(coordinator, kind):
+        BASELINE_TABLE.delete(coordinator.records, kind)
 
 
-def _stakes(groups: Groups, new: StakesRecord) -> Iterator[Stake]:
-    batch, changed = {*new.batch}, {*new.changed}
-    for owner, group in groups.items():
-        newest, nodes = max(pod.created for pod in group.pods), [pod.node for pod in group.pods if pod.ready]
-        at_stake, displaced = _ready_at_stake(group, new, changed, newest), sum(node in batch for node in nodes)
-        if displaced or (at_stake and group.keeps_running):
-            yield Stake(owner, group.workload, len(nodes), at_stake, displaced, newest, group.keeps_running)
+def has_just_stopped(coordinator: Coordinator, kind: str) -> bool:
+    """Return whether the last operation of a kind to end has paused or failed, within CONTINUE_S."""
+    states = (operation.state for operation in coordinator.records.operations())
+    ended = [state for state in states if state.kind == kind and state.status not in ("running", "queued")]
+    if not ended:
+        return False
+    return ended[-1].status in ("paused", "failed") and abs(coordinator.clock() - ended[-1].ended) < CONTINUE_S
 
 
-def _ready_at_stake(group: Group, record: StakesRecord, changed: Collection[str], newest: str) -> int:
-    everywhere = record.everywhere or group.workload.namespace == "kube-system"
-    return sum(pod.ready and (everywhere or pod.node in changed or pod.created > newest) for pod in group.pods)
+async def record(
+    coordinator: Coordinator, view: View, batch: Sequence[str], *, everywhere: bool, is_rollback: bool
+) -> None:
+    """Record what is at stake in the next batch. Before the first one, also record the baseline."""
+    now = coordinator.clock()
+    view = await reader.with_owners(coordinator.kubernetes(), view, filter(health.can_change, view.by_owner))
+    last = stakes(coordinator)
+    visited = tuple(dict.fromkeys((*last.visited, *batch)))
+    new = BatchStakes(last.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback)
+    before = baseline(coordinator) or health.take_baseline(view, last.kind, now, is_repair=is_rollback)
+    before = health.without_failing(view, before, now)
+    changed = {host: restarts for host, restarts in before.changed.items() if host not in batch}
+    with coordinator.records.transaction():
+        STAKES_TABLE.put(coordinator.records, health.take_stakes(view, new, now))
+        BASELINE_TABLE.put(coordinator.records, replace(before, changed=changed))
 
 
-async def missing(coordinator: Coordinator, groups: Groups) -> list[str]:
-    """Return a "waiting for" text for each controller that lacks pods for which the rollout has to account."""
-    api, before = coordinator.kubernetes(), recorded(coordinator)
-    changed, short = {*before.changed}, {}
-    for position, stake in enumerate(before.stakes):
-        group = groups.get(stake.owner)
-        ready, live = (sum(pod.ready for pod in group.pods), len(group.pods)) if group else (0, 0)
-        at_stake = _ready_at_stake(group, before, changed, stake.newest) if group else 0
-        if ready < stake.ready and at_stake < stake.at_stake:
-            short[str(position)] = stake, ready, live
-    answers = await fan_out(short, lambda key: _blocker(api, *short[key]), timeout=None, at_once=AT_ONCE)
-    unknown = (f"{short[key][0].owner} to be readable ({error})" for key, error in answers.failures.items())
-    return [*filter(None, answers.results.values()), *unknown]
+def note_changed(coordinator: Coordinator, hosts: Iterable[str]) -> None:
+    """Record that these hosts have been changed, and may still be booting."""
+    before = baseline(coordinator)
+    if before is not None:
+        booting = {host: None for host in hosts if host not in before.changed}
+        BASELINE_TABLE.put(coordinator.records, replace(before, changed=before.changed | booting))
 
 
-async def is_changed(api: KubernetesClient, stake: Stake) -> bool:
-    """Return whether a user has changed a controller, so that its new pods are no evidence. Raises Unavailable."""
-    found = await owners.read_owner(api, stake.owner)
-    return found is not None and (_has_new_spec(stake, found) or owners.changed_pods(found) > 0)
+def note_recovered(coordinator: Coordinator, view: View) -> None:
+    """Record that the changed hosts have booted, and that the pods of the last batch have been replaced."""
+    before = baseline(coordinator)
+    if before is not None:
+        with coordinator.records.transaction():
+            BASELINE_TABLE.put(coordinator.records, health.after_boot(view, before))
+            STAKES_TABLE.put(coordinator.records, health.after_recovery(view, stakes(coordinator)))
 
 
-def _has_new_spec(stake: Stake, found: Object) -> bool:
-    return stake.spec_hash not in ("", owners.spec_hash(stake.owner, found))
+# The checks
 
 
-async def _blocker(api: KubernetesClient, stake: Stake, ready: int, live: int) -> str:
-    found, wanted = await owners.read_owner(api, stake.owner), None
-    if found is not None:
-        if _has_new_spec(stake, found):
-            return ""
-        wanted = owners.wanted_pods(stake.owner, found)
-        if wanted is not None and stake.owner not in owners.OWN:
-            wanted -= owners.changed_pods(found)
-    if wanted is None:  # it wants the pods that it has created, and those that it has had no time to replace
-        wanted = live + (stake.displaced if found is not None and stake.keeps_running else 0)
-    usual = min(stake.ready, wanted)
-    return f"the pods of {stake.workload} to be ready again ({ready} of {usual} ready)" if ready < usual else ""
+async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str]) -> dict[Owner, str]:
+    """Return workload -> what the gate waits for, for each workload that the rollout has to account for."""
+    gate = settings(coordinator)
+    at_stake = stakes(coordinator)
+    before = baseline(coordinator) or WorkloadBaseline(at_stake.kind)
+    before = health.without_failing(view, before, coordinator.clock())
+    view = health.without_ignored(view, gate)
+
+    short = health.short_stakes(view, at_stake, gate)
+    restarted = health.restarted_pods(view, before, next_batch)
+    owners = [*(stake.owner for stake in short), *(pod.owner for pod in restarted if health.can_change(pod.owner))]
+    view = await reader.with_owners(coordinator.kubernetes(), view, owners)
+    uptimes = coordinator.memory(UptimeWatch).observe(restarted, coordinator.monotonic())
+    return health.missing(view, at_stake, short) | health.restarting(view, before, restarted, uptimes, gate)
+
+
+async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: str, gate: GateSettings) -> list[str]:
+    """Return what a new attempt of a stopped rollout would wait for, because of what the stopped one has changed."""
+    before = BASELINE_TABLE.get(coordinator.records, kind)
+    if before is None or "pods" in gate.ignored or not has_just_stopped(coordinator, kind):
+        return []
+    now = coordinator.clock()
+    at_stake = STAKES_TABLE.get(coordinator.records, kind) or BatchStakes(kind)
+    before = health.without_failing(view, before, now)
+    view = health.without_ignored(view, gate)
+
+    short = health.short_stakes(view, at_stake, gate)
+    pods = [*health.restarted_pods(view, before, ()), *health.moved_pods(view, before, before.changed)]
+    failing = [pod for pod in pods if not pod.is_ready or health.is_crash_looping(pod, now)]
+    owners = [*(stake.owner for stake in short), *(pod.owner for pod in failing)]
+    view = await reader.with_owners(coordinator.kubernetes(), view, owners)
+    unproven = health.trial(view, before, failing, {}, gate).waits
+    return list((health.missing(view, at_stake, short) | unproven).values())

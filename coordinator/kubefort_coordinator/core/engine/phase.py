@@ -60,6 +60,18 @@ class Withdrawn(KubefortError):
     """Fails the operation and withdraws it (see OperationType.withdraw), so that it does not block another."""
 
 
+class Paused(KubefortError):
+    """Pauses the operation, like the outcome Pause, from a function that a phase calls."""
+
+
+class Postponed(Exception):
+    """Makes a rollout take the other hosts of its group before `host`, which must be unchanged and in service."""
+
+    def __init__(self, host: str) -> None:
+        super().__init__(host)
+        self.host = host
+
+
 Outcome = Done | Wait | Pause
 DONE = Done()
 

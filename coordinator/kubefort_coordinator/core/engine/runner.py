@@ -23,7 +23,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import Time
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, interruption
-from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Phase, Wait, Withdrawn
+from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Paused, Phase, Postponed, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import Progress
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import memory, off_loop
@@ -419,7 +419,11 @@ class Runner:
                     self._progress.position[id] = index
                     journal.update_phase(self._records, id, index, status="running", started=self._coordinator.clock())
                     LOG.info(phase.title, operation=id, phase=phase.name)
-                    done = await self._until_done(id, phase)
+                    try:
+                        done = await self._until_done(id, phase)
+                    except Postponed as postponed:
+                        self._postpone(id, index, phase, postponed.host)
+                        return  # the main loop starts the operation again, with its new phases
                     if done is None:
                         journal.update_phase(self._records, id, index, status="pending")
                         self._end(self._records.require_operation(id), status="paused", hint=journal.resume_hint(id))
@@ -443,7 +447,7 @@ class Runner:
                 self._stop(id, error, "failed")
             return
         except KubefortError as error:
-            self._stop(id, error, "failed")
+            self._stop(id, error, "paused" if isinstance(error, Paused) else "failed")
             return
         except Exception as error:
             LOG.exception("unexpected exception in a phase", operation=id)
@@ -464,6 +468,17 @@ class Runner:
                     begun = tuple(name for name in phase.batch if name not in due)
                     return self._split(id, Split(phase.title, begun, failed=True))
         return phases
+
+    def _postpone(self, id: str, index: int, phase: Phase, host: str) -> None:
+        """Move a host from the batch of the running phase to the end of its group. The rest of the batch goes on."""
+        others = tuple(name for name in phase.batch if name != host)
+        with self._records.transaction():
+            self._note_wait(id, 0.0)
+            self._note_timers(id, {})
+            journal.update_phase(self._records, id, index, status="pending")
+            self._split(id, Split(phase.title, others, last=(host,)))
+            if not others:  # undo what prepared the host, such as the move of the virtual IP
+                self.kind(self._records.require_operation(id).state.kind).ended(self._coordinator)
 
     def _split(self, id: str, split: Split) -> tuple[Phase, ...]:
         """Journal that a rollout has changed a batch, and return its new phases."""

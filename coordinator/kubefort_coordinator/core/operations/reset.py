@@ -34,8 +34,9 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import OperationType, Risk, checked_by_phases
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.core.phases import cordon, detach
+from kubefort_coordinator.core.phases import detach
 from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
+from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.core.state.records.documents import HostRecord, LabelsAndTaints, OperationRecord
@@ -86,8 +87,7 @@ class DrainHost(Phase):
                     _require_removable(self.host, own.id, await member_health(etcd, members), force=self.force)
         if not self.force and (wait := await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))):
             return Wait(wait, POLL_INTERVAL_S)
-        await cordon.hold(coordinator, self.host)
-        wait = await cordon.evict_pods(coordinator, self.host, self.settings)
+        wait = await Eviction(coordinator, self.host, self.settings, ends_pods=True).step()
         wait = wait or await detach.await_volumes(coordinator, self.host, self.settings)
         return Wait(wait, POLL_INTERVAL_S) if wait else DONE
 
@@ -398,7 +398,8 @@ async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> 
         lost += (Loss("service", f'the API endpoint is the address of {host}; afterwards, apply `endpoint: ""`'),)
     if settings is None or (arguments.force and coordinator.sessions.disconnected_for(host) > OFFLINE_AFTER_S):
         return lost
-    return *await feature.blockers(coordinator, hooks.Drain((host,), settings.for_repair(arguments.force))), *lost
+    drain = hooks.Drain((host,), settings.for_repair(arguments.force), ends_pods=True)
+    return *await feature.blockers(coordinator, drain), *lost
 
 
 async def _stranded(name: str, coordinator: Coordinator) -> tuple[Loss, ...]:

@@ -24,7 +24,7 @@ from kubefort_coordinator.core.checks import etcd_members, host_health, vip
 from kubefort_coordinator.core.checks.startup import StartupWatch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
-from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.phases import cordon, trial
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
 
@@ -200,8 +200,8 @@ class ChangeHosts(BatchPhase):
         wait, again = await self._watch(coordinator, name, reverted=True)
         if wait and not again:
             return f"{name} to recover after its change was reverted ({failure})"
-        if not again:
-            await cordon.release(coordinator, name)
+        if not again and (wait := await cordon.release_in_rollout(coordinator, name)):
+            return wait
         result = f"but is not healthy: {again}" if again else "and is healthy again"
         self.progress.failures[name] = f"{name}: {failure}; the host was reverted {result}"
         return ""
@@ -220,6 +220,9 @@ def _waits_for_external_ca(coordinator: Coordinator, name: str) -> bool:
 def ended(coordinator: Coordinator) -> None:
     """Clean up after an operation with such phases. Forget the reverts, so that resuming tries the change again."""
     vip.clear_preferences(coordinator)
+    trial.reset(coordinator)
     for host in coordinator.records.hosts():
+        if host.cordon is None:  # a drain may have waited before its cordon
+            cordon.forget_drain(coordinator, host.name)
         if host.attempt is not None and host.attempt.failure:
             coordinator.publisher.update_host(host.name, attempt=None)

@@ -1,76 +1,147 @@
-"""Cordon and drain nodes during an operation, and restore their previous schedulability afterwards."""
+"""Cordon nodes during an operation, and restore their previous schedulability afterwards."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
+from dataclasses import dataclass, field
+from math import inf
 
-import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.document import Object
-from kubefort.model.operation import DrainSettings
-from kubefort.model.rollout_defaults import DRAIN_TIMEOUT_S
 from kubefort.system import log
+from msgspec.structs import replace
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.checks import pods_gate
-from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.phases import keep_available
+from kubefort_coordinator.core.engine.phase import Paused
 from kubefort_coordinator.core.state.records.documents import Cordon, HostRecord
+from kubefort_coordinator.core.util.timers import Purpose
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
 BATCH_DELAY_S = 0.1
-NO_NODE_TIMEOUT_S = 20.0
-"""The first half lets an ordinary drain finish. The second lets the scheduler notice what has changed."""
+_DRAIN_TIMERS: tuple[Purpose, ...] = ("drain", "drain-api", "drain-overtime", "long-drain", "no-node", "moved-pods")
+_OTHER_TIMERS: tuple[Purpose, ...] = ("service-addresses", "detach", "pods-work")
+
+
+@dataclass
+class DrainProgress:
+    """What this coordinator has seen of one drain. A new one finds it out again.
+
+    Attributes:
+        next_attempt: In monotonic seconds.
+        wait: What the last attempt was left to wait for.
+        refused: The UIDs of the pods whose last eviction was refused.
+        leaving: The UIDs of the pods that this drain removes. Other drains must not count on them, even if they have
+            read them as ready a moment ago.
+        newest_ready_pod: See `drain.newest_ready_pod`.
+        kept_pods: Whether the last attempt had to leave some pods.
+    """
+
+    next_attempt: float = -inf
+    wait: str = ""
+    refused: set[str] = field(default_factory=set)
+    leaving: set[str] = field(default_factory=set)
+    newest_ready_pod: str = ""
+    kept_pods: bool = False
+
+
+class Drains(defaultdict[str, DrainProgress]):
+    """The drains in progress, by host."""
+
+    def __init__(self) -> None:
+        super().__init__(DrainProgress)
+
+
+def forget_drain(coordinator: Coordinator, name: str) -> None:
+    """Forget the progress and the timers of a host's drain."""
+    coordinator.memory(Drains).pop(name, None)
+    for purpose in _DRAIN_TIMERS:
+        coordinator.timers.reset(purpose, name)
 
 
 async def set_unschedulable(coordinator: Coordinator, name: str, unschedulable: bool) -> bool:
     """Cordon or uncordon a node. Returns False if it does not exist. Raises the API client's errors."""
-    kubernetes = coordinator.kubernetes()
-    node = await kubernetes.get("Node", name)
-    if node is None:
+    is_cordoned = await _is_cordoned(coordinator, name)
+    if is_cordoned is None:
         return False
-    if bool((node.get("spec") or {}).get("unschedulable")) != unschedulable:
-        await kubernetes.patch_node(name, {"spec": {"unschedulable": unschedulable or None}})
+    if is_cordoned != unschedulable:
+        await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": unschedulable or None}})
     return True
 
 
-async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> Cordon:
-    """Record whether a node is already cordoned, then cordon it. With `keep`, `release` leaves it cordoned."""
-    cordon = coordinator.records.require_host(name).cordon
-    if cordon is None:
-        node = await coordinator.kubernetes().get("Node", name)
-        before = bool(((node or {}).get("spec") or {}).get("unschedulable"))
-        cordon = Cordon(before, keep)
-        with coordinator.publisher.transaction():
-            coordinator.publisher.update_host(name, cordon=cordon)
-            coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
-    elif keep and not cordon.keep:
-        cordon = msgspec.structs.replace(cordon, keep=True)
-        coordinator.publisher.update_host(name, cordon=cordon)
-    await set_unschedulable(coordinator, name, True)
-    return cordon
+async def _is_cordoned(coordinator: Coordinator, name: str) -> bool | None:
+    """Return None if the node does not exist."""
+    node = await coordinator.kubernetes().get("Node", name)
+    return None if node is None else bool((node.get("spec") or {}).get("unschedulable"))
+
+
+async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> str | None:
+    """Record whether a node is already cordoned, then cordon it. Return why that failed, or None.
+
+    With `keep`, `release` leaves it cordoned. Raises the API client's errors if the node cannot be read.
+    """
+    is_cordoned = await _is_cordoned(coordinator, name)
+    record = coordinator.records.require_host(name).cordon
+    if record is None or (keep and not record.keep):
+        record = replace(record or Cordon(was_cordoned=bool(is_cordoned)), keep=keep)
+        coordinator.publisher.update_host(name, cordon=record)
+    if is_cordoned is None or is_cordoned:
+        return None
+    try:
+        await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": True}})
+    except KubefortError as error:
+        return error.message
+    with coordinator.publisher.transaction():
+        # If the node was uncordoned during its drain, the pods that came meanwhile must leave too.
+        coordinator.publisher.update_host(name, cordon=replace(record, start=None))
+        coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
+    return None
 
 
 async def release(coordinator: Coordinator, name: str) -> None:
-    """Restore the schedulability that a node had before `hold`."""
+    """Restore the schedulability that a node had before `hold`. Raises the API client's errors."""
+    forget_drain(coordinator, name)
+    for purpose in _OTHER_TIMERS:
+        coordinator.timers.reset(purpose, name)
     host = coordinator.records.host(name)
-    coordinator.timers.reset("service-addresses", name)
-    coordinator.timers.reset("drain", name)
-    coordinator.timers.reset("long-drain", name)
-    coordinator.timers.reset("moved-pods", name)
-    coordinator.timers.reset("detach", name)
-    coordinator.timers.reset("pods-work", name)
     if host is None or host.cordon is None:
         return
-    if uncordon := not host.cordon.was_cordoned and not host.cordon.keep:
-        await set_unschedulable(coordinator, name, False)
+    was_schedulable = not host.cordon.was_cordoned and not host.cordon.keep
+    uncordons = was_schedulable and await _is_cordoned(coordinator, name)
+    if uncordons:
+        await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": None}})
     with coordinator.publisher.transaction():
-        if uncordon:
+        if uncordons:
             coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
         coordinator.publisher.update_host(name, cordon=None)
+
+
+async def release_in_rollout(coordinator: Coordinator, name: str) -> str:
+    """Release a node. Return what to wait for, or "". Raises Paused if that fails for the timeout of the drain."""
+    try:
+        await release(coordinator, name)
+    except KubefortError as error:
+        return _wait_for_uncordon(coordinator, name, error)
+    coordinator.timers.reset("uncordon", name)
+    return ""
+
+
+def _wait_for_uncordon(coordinator: Coordinator, name: str, error: KubefortError) -> str:
+    settings = pods_gate.drain_settings(coordinator)
+    wait = f"the API server to accept the uncordon of {name} ({error.message})"
+    if coordinator.timers.elapsed("uncordon", name) < settings.timeout_s:
+        return wait
+    coordinator.timers.reset("uncordon", name)
+    if settings.on_timeout != "stop":  # the controller `cordons` tries again when the rollout has ended
+        coordinator.events.record(name, "UncordonFailed", f"node {name} stays cordoned: {error.message}", warning=True)
+        return ""
+    hint = "repair the webhook or change the policy; then resume"
+    if not settings.scheduled:
+        hint += "\nto leave the node cordoned until then, re-run the command with --on-drain-timeout=ignore"
+    raise Paused(f"timed out after {settings.timeout_s:.0f} s waiting for {wait}", hint)
 
 
 async def return_to_service(coordinator: Coordinator, name: str) -> str:
@@ -78,107 +149,14 @@ async def return_to_service(coordinator: Coordinator, name: str) -> str:
 
     Returns what to wait for, or "".
     """
-    if any(each.state.status == "running" and name in each.worked for each in coordinator.records.operations()):
+    if any(name in operation.worked for operation in coordinator.records.running()):
         return await feature.prepare(coordinator, hooks.ReturnToService(name))
-    await release(coordinator, name)
-    return ""
+    return await release_in_rollout(coordinator, name)
 
 
 async def is_only_node(coordinator: Coordinator) -> bool:
     """Return whether the cluster has one node, so that its pods cannot move. Nodes that joined with kubeadm count."""
     return len(coordinator.hosts.members()) == 1 and len(await coordinator.kubernetes().list("Node")) == 1
-
-
-async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
-    """Cordon and drain a node for maintenance. Returns what to wait for, or "". Raises like `evict_pods`.
-
-    The only node is left as it is: a drain would just stop its pods for longer, including those that the node needs to
-    become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
-    """
-    wait = await feature.prepare(
-        coordinator, hooks.Drain((name,), settings, maintenance=True, gate=pods_gate.settings(coordinator))
-    )
-    if wait or await is_only_node(coordinator):
-        return wait
-    await keep_available.record_confirmed_downtime(coordinator, settings)
-    await hold(coordinator, name)
-    wait = await evict_pods(coordinator, name, settings, maintenance=True)
-    return wait or await keep_available.moved_pods_blocker(coordinator, name, settings)
-
-
-async def evict_pods(coordinator: Coordinator, name: str, settings: DrainSettings, *, maintenance: bool = False) -> str:
-    """Evict the pods of a cordoned node, for `maintenance` as in `keep_available`. Returns what to wait for, or "".
-
-    Raises KubefortError if a pod must not be evicted, or if the drain times out and `settings.on_timeout` is "stop".
-    It times out after NO_NODE_TIMEOUT_S if only another node could help.
-    """
-    if wait := await feature.prepare(coordinator, hooks.Evict(name)):
-        return wait
-    kubernetes = coordinator.kubernetes()
-    pods = await drain.pods_of(kubernetes, name)
-    if coordinator.timers.elapsed("drain", name) < settings.timeout_s:  # what `on_timeout` removes is no progress
-        coordinator.timers.note_progress("drain", name, len(pods))
-    elapsed = coordinator.timers.elapsed("drain", name)
-    no_node = await _lacks_node(coordinator, name, pods, settings) if elapsed >= NO_NODE_TIMEOUT_S / 2 else ""
-    is_futile = coordinator.timers.elapsed("no-node", name, active=bool(no_node)) >= NO_NODE_TIMEOUT_S / 2
-    timed_out = is_futile or elapsed >= settings.timeout_s
-    if not pods or (timed_out and settings.on_timeout == "ignore"):
-        return ""
-    if timed_out and settings.on_timeout == "delete":
-        return _first(await drain.delete(kubernetes, pods))
-    require_evictable(name, pods, settings)
-    evicting = (
-        keep_available.evict(coordinator, name, pods, settings, elapsed)
-        if maintenance
-        else drain.evict(kubernetes, pods)
-    )
-    waits = await evicting
-    if timed_out:
-        coordinator.timers.reset("drain", name)
-        instead = "" if settings.scheduled else ", or pass --on-drain-timeout=delete or =ignore"
-        why = f"{no_node}, so there is no use in" if is_futile else f"timed out after {settings.timeout_s:.0f} s"
-        add = "add or uncordon a node" if is_futile else "add replicas"
-        last = (
-            "\nto evict the last ready pod of a workload, resume with --ignore-workloads NAMESPACE/NAME" * maintenance
-        )
-        raise KubefortError(
-            f"cannot drain node {name}: {why} waiting for {_first(waits)}",
-            f"{add}, relax the PodDisruptionBudget or satisfy the webhook{instead}; then resume{last}",
-        )
-    return _first(waits)
-
-
-async def _lacks_node(coordinator: Coordinator, name: str, pods: list[Object], settings: DrainSettings) -> str:
-    """Return why the pods that are left on a node wait for a node that does not exist, or "" if they may not.
-
-    A pod that terminates frees resources, and a node that another drain holds will return. An autoscaler may add a
-    node too, so the scheduler's verdict neither overrides a budget nor shortens a timeout that the operator raised.
-    """
-    if not pods or any("deletionTimestamp" in pod["metadata"] for pod in pods):
-        return ""
-    if await is_only_node(coordinator):
-        return "the cluster has no other node"
-    if settings.on_timeout != "stop" or settings.timeout_s > DRAIN_TIMEOUT_S:
-        return ""
-    reason = await drain.unschedulable_replacement(coordinator.kubernetes(), pods[0])
-    others = (host for host in coordinator.records.hosts() if host.name != name)
-    return "" if not reason or any(host.cordon and not host.cordon.keep for host in others) else reason
-
-
-def require_evictable(name: str, pods: list[Object], settings: DrainSettings) -> None:
-    """Raise KubefortError if one of a node's pods, or its data, would be lost and `settings` do not allow that."""
-    if refusals := [blocker for pod in pods if (blocker := drain.eviction_blocker(pod, settings))]:
-        instead = "re-run the command with the flag that allows evicting them"
-        if settings.scheduled:
-            instead = "change rebootSchedule with `kfctl apply`; then resume"
-        raise KubefortError(
-            f"cannot drain node {name}: {'; '.join(refusals[:5])}", f"move or delete these pods, or {instead}"
-        )
-
-
-def _first(waits: list[str]) -> str:
-    more = f" (and {len(waits) - 1} more)" if len(waits) > 1 else ""
-    return waits[0] + more
 
 
 def orphaned(coordinator: Coordinator) -> list[str]:

@@ -10,10 +10,12 @@ from kubefort.errors import Refused
 from kubefort.model.operation import DrainSettings
 
 from kubefort_coordinator.core import feature, hooks
-from kubefort_coordinator.core.checks import etcd_members
+from kubefort_coordinator.core.checks import etcd_members, pods_gate
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases import cordon as cordons
+from kubefort_coordinator.core.phases import trial
+from kubefort_coordinator.core.phases.evict import Eviction
 
 POLL_INTERVAL_S = 0.5
 
@@ -71,17 +73,37 @@ class DrainNode(Phase):
         return f"Drain node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        await cordons.hold(coordinator, self.host, keep=True)
+        await cordons.hold(coordinator, self.host, keep=True)  # the eviction tries again, and reports a refusal
         wait = await feature.prepare(coordinator, hooks.Drain((self.host,), self.settings))
-        if wait := wait or await cordons.evict_pods(coordinator, self.host, self.settings):
+        wait = wait or await Eviction(coordinator, self.host, self.settings, keep_cordon=True).step()
+        if wait:
             return Wait(wait, POLL_INTERVAL_S)
         await cordons.release(coordinator, self.host)
         return DONE
 
 
-async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+async def vacate(coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False) -> str:
+    """Cordon and drain a node in a rollout. Return what to wait for, or "". Raises like `Eviction.step`.
+
+    The only node is left as it is: a drain would just stop its pods for longer, including those that the node needs to
+    become Ready or to be uncordoned, such as the operator of a network plugin or an admission webhook.
+    """
+    settings = pods_gate.with_ignored_workloads(settings, pods_gate.settings(coordinator))
+    if wait := await feature.prepare(coordinator, hooks.Drain((name,), settings, maintenance=True)):
+        return wait
+    if await cordons.is_only_node(coordinator):
+        return ""
+    eviction = Eviction(coordinator, name, settings, in_rollout=True, ends_pods=ends_pods)
+    if kept := await trial.kept_pods(coordinator, name, settings):
+        if wait := await eviction.step(kept) or await trial.wait(coordinator, name, settings):
+            return wait
+        trial.let_go(coordinator, name)
+    return await eviction.step() or await trial.wait(coordinator, name, settings)
+
+
+async def drain_host(coordinator: Coordinator, name: str, settings: DrainSettings, *, ends_pods: bool = False) -> str:
     """Cordon and drain the node, and prepare its etcd member to stop. Return what to wait for, or "" when done."""
-    wait = await cordons.vacate(coordinator, name, settings)
+    wait = await vacate(coordinator, name, settings, ends_pods=ends_pods)
     host = coordinator.records.require_host(name)
     if not wait and host.etcd is not None:  # after the drain, which may take hours
         wait = await etcd_members.prepare_stop(coordinator, host)

@@ -29,6 +29,7 @@ from kubefort_coordinator.core.rollout.plan import (
     Batch,
     batches,
     check,
+    host_groups,
     phases,
     replan,
     resolve,
@@ -36,4 +37,16 @@ from kubefort_coordinator.core.rollout.plan import (
     without_removed,
 )
 
-__all__ = ["GATE", "Batch", "batches", "check", "ended", "phases", "replan", "resolve", "warnings", "without_removed"]
+__all__ = [
+    "GATE",
+    "Batch",
+    "batches",
+    "check",
+    "ended",
+    "host_groups",
+    "phases",
+    "replan",
+    "resolve",
+    "warnings",
+    "without_removed",
+]

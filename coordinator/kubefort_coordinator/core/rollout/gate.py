@@ -8,8 +8,6 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import partial
-from itertools import filterfalse
 from typing import ClassVar, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
@@ -17,16 +15,17 @@ from kubefort.model import windows
 from kubefort.model.operation import GateSettings, Split
 from kubefort.model.phases import GATE
 from kubefort.model.rollout_defaults import GateName
-from kubefort.model.text import format_names
+from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import health_gates, host_health, pods_gate
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
-from kubefort_coordinator.core.clients.kubernetes.owners import Groups, read_pods
-from kubefort_coordinator.core.clients.kubernetes.placement import Placement
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
-from kubefort_coordinator.core.phases import cordon
+from kubefort_coordinator.core.phases import cordon, trial
+from kubefort_coordinator.core.rules import batches, health, reader
+from kubefort_coordinator.core.rules.placement import Placement
+from kubefort_coordinator.core.rules.view import View
 from kubefort_coordinator.core.state.records.documents import HealthBaseline
 
 POLL_INTERVAL_S, POLL_REST_FACTOR = 2.0, 2
@@ -35,37 +34,59 @@ INITIAL_POLL_INTERVAL_S = 0.5
 """The initial poll interval while the cluster is unhealthy, usually because a pod is still starting."""
 
 
-class Stakes(NamedTuple):
-    """A batch, as the gate `pods` needs to know it before it changes.
+NAMED_WORKLOADS = 5
+"""How many of the workloads that hold a gate it names."""
+
+
+class NextBatch(NamedTuple):
+    """The batch that a gate admits, or replaces with hosts that are better drained now.
 
     Attributes:
         everywhere: The batch can affect any pod.
-        drain: The title of the phase that drains the batch, or "" if there is none.
-        later: Returns the later hosts of its group, which may go instead. It is None if the size of batches is fixed.
+        drain_title: The title of the phase that drains the batch, or None if there is none.
+        later: Returns the later hosts of its role and group, which may go instead.
+        is_size_fixed: The batch does not grow or shrink with the cluster's free resources.
+        done: Returns whether a host needs no change.
     """
 
-    batch: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
     everywhere: bool = False
-    drain: str = ""
-    later: Callable[[], Sequence[str]] | None = None
+    drain_title: str | None = None
+    later: Callable[[], Sequence[str]] = tuple
+    is_size_fixed: bool = True
+    is_rollback: bool = False
+    done: Callable[[str], bool] = lambda name: False
 
-    async def record(
-        self, coordinator: Coordinator, groups: Groups | None = None, done: Callable[[str], bool] | None = None
-    ) -> Done:
-        """Record what is at stake. With `done`, first choose the hosts to drain, so that the batch may be another."""
-        api, batch = coordinator.kubernetes(), self.batch
-        pods = await read_pods(api) if groups is None else groups
-        due = [*filterfalse(done, batch)] if done and self.drain else []
-        is_under_way = any(coordinator.records.require_host(name).cordon for name in due)
-        hosts = [*due, *filterfalse(done, self.later() if self.later and due else ())]
-        if len(hosts) > 1 and not is_under_way:
-            nodes, budgets = await asyncio.gather(api.list("Node"), api.list("PodDisruptionBudget", "", "policy/v1"))
-            chosen = await asyncio.to_thread(
-                lambda: Placement(pods, nodes, budgets).batch(hosts, len(due), is_fixed=self.later is None)
-            )
-            batch = (*(name for name in batch if name not in due), *chosen)
-        await pods_gate.record(coordinator, pods, batch, everywhere=self.everywhere)
-        return DONE if {*batch} == {*self.batch} else Done(split=Split(self.drain, batch))
+    async def choose(self, coordinator: Coordinator, view: View | None) -> tuple[str, ...]:
+        """Return the hosts that go next. `view` has the cluster's pods, if they have been read."""
+        due = [name for name in self.hosts if not self.done(name)]
+        candidates = [*due, *(name for name in self.later() if not self.done(name))]
+        if self.drain_title is None or not due or len(candidates) < 2 or _has_begun(coordinator, due):
+            return self.hosts
+        api = coordinator.kubernetes()
+        whole = await reader.with_placement(api, view or await reader.read_pods(api))
+        settings = pods_gate.drain_settings(coordinator)
+        chosen = await asyncio.to_thread(
+            lambda: batches.choose(Placement(whole), candidates, len(due), settings, is_size_fixed=self.is_size_fixed)
+        )
+        return (*(name for name in self.hosts if name not in due), *chosen)
+
+    async def begin(self, coordinator: Coordinator, hosts: tuple[str, ...], view: View | None) -> Done:
+        """Record what is at stake on the chosen hosts, unless the gate `pods` is off and there is no `view`."""
+        trial.reset(coordinator)
+        if view is not None:
+            await pods_gate.record(coordinator, view, hosts, everywhere=self.everywhere, is_rollback=self.is_rollback)
+        if self.drain_title is None or set(hosts) == set(self.hosts):
+            return DONE
+        return Done(split=Split(self.drain_title, hosts))
+
+
+def _has_begun(coordinator: Coordinator, hosts: Sequence[str]) -> bool:
+    """Return whether one of the hosts is cordoned, or is changed a second time, which may be its repair."""
+    baseline = pods_gate.baseline(coordinator)
+    if baseline is not None and not baseline.changed.keys().isdisjoint(hosts):
+        return True
+    return any(coordinator.records.require_host(name).cordon for name in hosts)
 
 
 @dataclass(frozen=True)
@@ -97,7 +118,7 @@ class CheckCluster(Phase):
             baseline = (
                 HealthBaseline() if "errors" in self.ignored else await health_gates.measure_baseline(coordinator)
             )
-            pods_gate.forget(coordinator)
+            pods_gate.start_again(coordinator)
             coordinator.publisher.update_cluster(health_baseline=baseline)
         return DONE
 
@@ -110,7 +131,7 @@ class RecordProblems(Phase):
     """
 
     ignored: tuple[GateName, ...] = ()
-    stakes: Stakes = field(default_factory=Stakes, compare=False, repr=False)
+    next_batch: NextBatch = field(default_factory=NextBatch, compare=False, repr=False)
     name: ClassVar[str] = "record-health"
     title: ClassVar[str] = "Record the health of the cluster"
 
@@ -126,13 +147,16 @@ class RecordProblems(Phase):
 
     async def _record_pods(self, coordinator: Coordinator) -> tuple[Done, tuple[str, ...]]:
         """Return the outcome, and the name of the gate if the pods cannot be read."""
-        if "pods" in self.ignored:
-            return DONE, ()
+
+        async def begin_first_batch(coordinator: Coordinator) -> Done:
+            view = None if "pods" in self.ignored else await reader.read_pods(coordinator.kubernetes())
+            hosts = await self.next_batch.choose(coordinator, view)
+            return await self.next_batch.begin(coordinator, hosts, view)
+
         try:
-            record = partial(self.stakes.record, done=lambda name: False)
-            return await health_gates.measured(record, coordinator), ()
+            return await health_gates.measured(begin_first_batch, coordinator), ()
         except (KubefortError, TimeoutError):
-            return DONE, ("pods",)
+            return DONE, () if "pods" in self.ignored else ("pods",)
 
 
 def _update(coordinator: Coordinator, **changes: object) -> None:
@@ -146,21 +170,25 @@ class GateState:
     """A gate's progress, in monotonic seconds. Only the length of a long soak survives a restart.
 
     Attributes:
-        begun: When the gate first polled, or fewer workloads lacked pods than ever before.
+        begun: When the gate first polled, or fewer workloads held it than ever before.
         fewest: That number of workloads.
-        pods: The pods at the last poll.
+        view: The pods at the last poll, if the gate `pods` is on.
+        chosen: The hosts that go next, if the last poll has chosen them for the operator's command.
         next: When to poll again.
         waits: What the last poll found to wait for.
         healthy_since: When the cluster became healthy; None while it is unhealthy.
+        last_healthy: When a poll last found the cluster healthy.
         requests: The API servers' request counters at `healthy_since`.
     """
 
     begun: float | None = None
     fewest: float = math.inf
-    pods: Groups | None = None
+    view: View | None = None
+    chosen: tuple[str, ...] | None = None
     next: float = 0.0
     waits: str = ""
     healthy_since: float | None = None
+    last_healthy: float = -math.inf
     requests: dict[str, Requests] = field(default_factory=dict)
 
 
@@ -171,17 +199,18 @@ class HealthGate(Phase):
     Attributes:
         previous: The batch before this gate, whose nodes it reads even in a large cluster.
         tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
-        done: Returns whether a host needs no change. If none of `hosts` needs one, the gate does not wait.
         uncordon: First release `hosts` if they are still cordoned since a pause. Pods may be waiting for them.
+        next_batch: If none of its hosts needs a change, the gate does not wait. It is empty for a final gate.
+        reports_spread: At the end, name the workloads that the drains have left on one node.
     """
 
     hosts: tuple[str, ...] = ()
     settings: GateSettings = field(default_factory=GateSettings)
     previous: tuple[str, ...] = ()
     tolerant: bool = False
-    done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
     uncordon: bool = False
-    stakes: Stakes = field(default_factory=Stakes, compare=False, repr=False)
+    reports_spread: bool = False
+    next_batch: NextBatch = field(default_factory=NextBatch, compare=False, repr=False)
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
     name: ClassVar[str] = GATE
     deadline: ClassVar[float] = 30 * 86400.0
@@ -196,31 +225,30 @@ class HealthGate(Phase):
         return "Check cluster health" + (f" before changing {format_names(self.hosts)}" if self.hosts else "")
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        for name in self.previous if self.watch.begun is None else ():
-            coordinator.node_sample.changing(name)
-        if self.hosts and all(map(self.done, self.hosts)):
+        if self.watch.begun is None:
+            self._note_previous_batch(coordinator)
+        if self.hosts and all(map(self.next_batch.done, self.hosts)):
             return DONE
         if opening := self._opening(coordinator):
             return Wait(f"the maintenance window that opens on {opening:%A, %Y-%m-%d, at %H:%M}", 30.0, planned=True)
-        watch, now = self.watch, coordinator.monotonic()
+        watch = self.watch
+        now = coordinator.monotonic()
         if watch.begun is None:
             watch.begun = now
         if now >= watch.next:  # not on every state change, because listing all objects is expensive
-            watch.waits = await self._poll(coordinator)
-            after = coordinator.monotonic()
-            due = (
-                after + INITIAL_POLL_INTERVAL_S + (now - watch.begun) / 10
-                if watch.healthy_since is None
-                else watch.healthy_since + self.settings.settle_s
-            )
-            watch.next = min(due, after + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (after - now)))
-        if not watch.waits:
-            return await self._open(coordinator)
-        watch.pods = None
-        if now - watch.begun < self.settings.timeout_s + self.settings.settle_s:
-            return Wait(
-                watch.waits, max(0.0, watch.next - coordinator.monotonic()), planned=watch.healthy_since is not None
-            )
+            try:
+                watch.waits = await self._poll(coordinator)
+                if not watch.waits:
+                    return await self._open(coordinator)
+            except Unavailable as error:
+                watch.healthy_since = None  # the journalled soak stands: unknown is not unhealthy
+                watch.waits = error.message
+            finally:
+                watch.view = None  # it is large, and the phase lives as long as the operation
+            watch.next = self._next_poll(polled_at=now, now=coordinator.monotonic())
+        if not self._is_overdue(now):
+            is_soaking = watch.healthy_since is not None
+            return Wait(watch.waits, max(0.0, watch.next - coordinator.monotonic()), planned=is_soaking)
         return Pause(
             f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: still waiting for {watch.waits}",
             "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run "
@@ -229,18 +257,57 @@ class HealthGate(Phase):
             "to skip a health check, re-run the command with --ignore-gates NAME",
         )
 
+    def _note_previous_batch(self, coordinator: Coordinator) -> None:
+        for name in self.previous:
+            coordinator.node_sample.changing(name)
+        pods_gate.note_changed(coordinator, self.previous)
+
+    def _next_poll(self, polled_at: float, now: float) -> float:
+        watch = self.watch
+        rested = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - polled_at))
+        if watch.healthy_since is not None:
+            return min(rested, watch.healthy_since + self.settings.settle_s)
+        waited_s = polled_at - (watch.begun or polled_at)
+        return min(rested, now + INITIAL_POLL_INTERVAL_S + waited_s / 10)
+
+    def _is_overdue(self, now: float) -> bool:
+        """Return whether the gate gives up. It never does during a soak, which only has to finish."""
+        watch = self.watch
+        if watch.begun is None or watch.healthy_since is not None:
+            return False
+        unhealthy_s = now - max(watch.begun, watch.last_healthy)
+        keeps_failing = now - watch.begun >= self.settings.timeout_s + self.settings.settle_s
+        return unhealthy_s >= self.settings.timeout_s or keeps_failing
+
     async def _open(self, coordinator: Coordinator) -> Done:
-        """Record what is at stake in the next batch. If that fails, the next run polls again."""
-        pods, self.watch.pods, self.watch.next, done = self.watch.pods, None, 0.0, DONE
+        """Let the next batch begin, or end the rollout."""
+        view = self.watch.view
         if not self.hosts:
+            done = Done("\n".join(self._concentrated_workloads(coordinator, view)))
             pods_gate.forget(coordinator)
-        elif pods is not None:
-            done = await self.stakes.record(coordinator, pods, self.done)
-        elif "pods" not in (*pods_gate.settings(coordinator).ignored, *self._baseline(coordinator).unmeasured):
-            with contextlib.suppress(KubefortError):  # this gate has only waited for the operator's own conditions
-                await self.stakes.record(coordinator)
+        elif self.tolerant and view is None:
+            done = await self._open_without_pods(coordinator)
+        else:
+            hosts = self.watch.chosen or await self.next_batch.choose(coordinator, view)
+            done = await self.next_batch.begin(coordinator, hosts, view)
         _update(coordinator, soaked_s=0.0)
         return done
+
+    async def _open_without_pods(self, coordinator: Coordinator) -> Done:
+        """Let the next batch of a repair begin, even if the API is down."""
+        skipped = (*pods_gate.settings(coordinator).ignored, *self._baseline(coordinator).unmeasured)
+        with contextlib.suppress(KubefortError):
+            # A first gate waits only for the operator's own conditions, and the pods may have changed meanwhile.
+            view = None if "pods" in skipped else await reader.read_pods(coordinator.kubernetes())
+            hosts = self.hosts if self.settings.command else await self.next_batch.choose(coordinator, view)
+            return await self.next_batch.begin(coordinator, hosts, view)
+        return DONE
+
+    def _concentrated_workloads(self, coordinator: Coordinator, view: View | None) -> list[str]:
+        baseline = pods_gate.baseline(coordinator)
+        if view is None or baseline is None or not self.reports_spread:
+            return []
+        return first_lines(health.concentrated(view, baseline))
 
     def _baseline(self, coordinator: Coordinator) -> HealthBaseline:
         if not self.tolerant:
@@ -255,57 +322,77 @@ class HealthGate(Phase):
         return windows.next_opening(allowed, datetime.fromtimestamp(coordinator.clock()))
 
     async def _poll(self, coordinator: Coordinator) -> str:
-        try:
-            wait = await self._waits(coordinator)
-        except Unavailable as error:
+        """Return what to wait for, or "" if the cluster has been healthy for long enough."""
+        wait = await self._unhealthy(coordinator)
+        if wait:
             self.watch.healthy_since = None
-            return error.message  # the journalled soak stands: unknown is not unhealthy
+        else:
+            wait = await self._soak(coordinator)
         since = self.watch.healthy_since
         _update(coordinator, soaked_s=0.0 if since is None else (coordinator.monotonic() - since) // 60 * 60)
         return wait
 
+    def _skipped_checks(self, coordinator: Coordinator) -> set[str]:
+        return {*self.settings.ignored, *self._baseline(coordinator).unmeasured}
+
+    async def _unhealthy(self, coordinator: Coordinator) -> str:
+        """Return the first thing that is not healthy now, or ""."""
+        if self.uncordon:
+            await self._release_hosts(coordinator)
+        before = self._baseline(coordinator)
+        skipped = self._skipped_checks(coordinator)
+        checks = [check(coordinator, before) for name, check in health_gates.CONDITIONS.items() if name not in skipped]
+        wait = next(filter(None, await asyncio.gather(*checks)), "")
+        if not wait and "pods" not in skipped:
+            wait = await self._pods_blocker(coordinator)
+        if not wait and self.settings.command:
+            wait = await self._command_blocker(coordinator)
+        return wait
+
+    async def _release_hosts(self, coordinator: Coordinator) -> None:
+        for host in map(coordinator.records.require_host, self.hosts):
+            if host.cordon and not cordon.is_away(coordinator, host):
+                with contextlib.suppress(KubefortError):  # it is drained next, so it may as well stay cordoned
+                    await cordon.release(coordinator, host.name)
+
     async def _pods_blocker(self, coordinator: Coordinator) -> str:
         watch = self.watch
-        watch.pods = await read_pods(coordinator.kubernetes())
-        waits = await pods_gate.missing(coordinator, watch.pods)
-        if 0 < len(waits) < watch.fewest:
-            watch.begun, watch.fewest = (
-                (watch.begun if watch.fewest == math.inf else coordinator.monotonic()),
-                len(waits),
-            )
-        return outcome.what if isinstance(outcome := wait_for_all(waits), Wait) else ""
+        watch.view = await reader.read_pods(coordinator.kubernetes())
+        waits = list((await pods_gate.waits(coordinator, watch.view, self.hosts)).values())
+        if not waits:
+            if watch.healthy_since is None:
+                pods_gate.note_recovered(coordinator, watch.view)
+            return ""
+        if len(waits) < watch.fewest:
+            if watch.fewest != math.inf:
+                watch.begun = coordinator.monotonic()
+            watch.fewest = len(waits)
+        return "; ".join(first_lines(waits, NAMED_WORKLOADS))
 
-    async def _waits(self, coordinator: Coordinator) -> str:
-        before, watch = self._baseline(coordinator), self.watch
-        for host in map(coordinator.records.require_host, self.hosts if self.uncordon else ()):
-            if host.cordon and not cordon.is_away(coordinator, host):
-                await cordon.release(coordinator, host.name)
-        ignored = {*self.settings.ignored, *before.unmeasured}
-        checks = (
-            condition(coordinator, before) for name, condition in health_gates.CONDITIONS.items() if name not in ignored
-        )
-        wait = next(filter(None, await asyncio.gather(*checks)), "")
-        if wait := wait or ("" if "pods" in ignored else await self._pods_blocker(coordinator)):
-            watch.healthy_since = None
-            return wait
-        if self.settings.command and (
-            wait := await health_gates.command_blocker(coordinator, self.settings, self.hosts)
-        ):
-            watch.healthy_since = None
-            return wait
-        counted, polled_at = "errors" not in ignored, coordinator.monotonic()
+    async def _command_blocker(self, coordinator: Coordinator) -> str:
+        """Run the operator's command. It approves particular hosts, so those are chosen first."""
+        hosts = self.hosts
+        if self.watch.view is not None or not self.tolerant:
+            hosts = self.watch.chosen = await self.next_batch.choose(coordinator, self.watch.view)
+        return await health_gates.command_blocker(coordinator, self.settings, hosts)
+
+    async def _soak(self, coordinator: Coordinator) -> str:
+        """Return what a healthy cluster has yet to wait for, or "". The API's errors are counted over that time."""
+        watch = self.watch
+        counts_errors = "errors" not in self._skipped_checks(coordinator)
+        watch.last_healthy = coordinator.monotonic()
         if watch.healthy_since is None:
             running = pods_gate.running_rollout(coordinator)
             # Measured between metrics requests, regardless of their latency.
-            watch.healthy_since = polled_at - (running.soaked_s if running else 0.0)
-            if counted:
+            watch.healthy_since = watch.last_healthy - (running.soaked_s if running else 0.0)
+            if counts_errors:
                 watch.requests = await health_gates.requests(coordinator)
-        if polled_at - watch.healthy_since < self.settings.settle_s:
+        if watch.last_healthy - watch.healthy_since < self.settings.settle_s:
             return "the cluster to stay healthy"
-        wait = (
-            health_gates.errors_blocker(await health_gates.requests(coordinator), watch.requests, before)
-            if counted
-            else ""
-        )
-        watch.healthy_since = None if wait else watch.healthy_since
+        if not counts_errors:
+            return ""
+        requests = await health_gates.requests(coordinator)
+        wait = health_gates.errors_blocker(requests, watch.requests, self._baseline(coordinator))
+        if wait:
+            watch.healthy_since = None
         return wait

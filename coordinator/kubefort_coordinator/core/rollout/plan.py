@@ -7,7 +7,7 @@ import functools
 import shutil
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import groupby, pairwise
+from itertools import groupby, pairwise, takewhile
 from typing import TypeVar, get_args
 
 import msgspec
@@ -17,7 +17,7 @@ from kubefort.kubeadm.names import BALANCERS, PROXY
 from kubefort.kubeadm.run_modes import VIP
 from kubefort.model import bgp, windows
 from kubefort.model.cluster import CONTROL_PLANE
-from kubefort.model.operation import GateSettings, RolloutOptions
+from kubefort.model.operation import GateSettings, RolloutOptions, Split
 from kubefort.model.rollout_defaults import MAX_GATE_SCRIPT, GateName
 from kubefort.model.text import format_names
 
@@ -25,8 +25,9 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.shift_traffic import shift_traffic_phases
-from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, RecordProblems, Stakes
+from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
+from kubefort_coordinator.core.rules.forecast import HostGroup
 
 A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
@@ -38,6 +39,7 @@ SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP, bgp.COMPONENT})
 """Components whose restart on a control-plane host interrupts the API clients of that host."""
 _UNDER_PODS = frozenset({"kubelet", "containerd", PROXY})
 """Components on which the pods of a host depend."""
+_CONTROL_PLANE_GROUP = -1
 
 
 def phases(
@@ -50,6 +52,7 @@ def phases(
     affects_pods: bool = False,
     drains: bool = False,
     require_healthy: bool = False,
+    is_rollback: bool = False,
     done: Callable[[str], bool] = lambda name: False,
     uncordon: bool = False,
     before: Iterable[Phase] = (),
@@ -65,56 +68,93 @@ def phases(
         affects_pods: Check each batch's connectivity, even if `restarts` has no component on which pods depend.
         drains: The step drains its hosts, so a gate chooses hosts whose pods can move. Implies `affects_pods`.
         require_healthy: Start only on a healthy cluster, and check it again before the first batch and on a resume.
+        is_rollback: The hosts that have yet to change may be breaking pods, so that does not hold a gate.
         done: Returns whether a host has the change by now, so that it needs no gate and no traffic shift.
         uncordon: See HealthGate.
         before, before_workers, after: Phases for after the baseline, the control plane, and the last batch.
     """
     planes = {host.name for host in coordinator.hosts.control_planes()}
     step_of = functools.cache(lambda batch: tuple(step(batch)))
-    groups: dict[str, object] = {name: name for name in planes}
-    groups |= {name: at for at, each in enumerate(options.groups) for name in each}
-    planned = [*filter(step_of, batches(options, coordinator) if order is None else order)]
-    changed = _divided(options, planned, step_of, groups.get)
+    group_of = _groups(options, planes)
+    planned = batches(options, coordinator) if order is None else order
+    changed = _after_splits(options, list(filter(step_of, planned)), step_of, group_of)
     if not changed and not require_healthy:
         return (*before, *before_workers, *after)
-    *gates, last = _gate_settings(options, changed)
 
-    def stakes_of(at: int) -> Stakes:
-        batch, group = changed[at], groups.get(changed[at][0])
+    def next_batch(position: int) -> NextBatch:
+        batch = changed[position]
+        is_control_plane = batch[0] in planes
+        has_canaries = bool(options.groups) and batch[0] in options.groups[0]
 
         def later() -> list[str]:
-            others = () if options.gate.command else changed[at + 1 :]  # the command has approved only this batch
-            return [name for each in others for name in each if groups.get(name) == group]
+            if is_control_plane and not require_healthy:  # a repair needs these in its own order
+                return []
+            hosts = (name for later_batch in changed[position + 1 :] for name in later_batch)
+            return [name for name in hosts if group_of(name) == group_of(batch[0])]
 
-        everywhere = batch[0] in planes or group == 0
-        return Stakes(batch, everywhere, step_of(batch)[0].title * drains, None if options.max_unavailable else later)
+        return NextBatch(
+            batch,
+            everywhere=is_control_plane or has_canaries,
+            drain_title=step_of(batch)[0].title if drains else None,
+            later=later,
+            is_size_fixed=is_control_plane or bool(options.max_unavailable),
+            is_rollback=is_rollback,
+            done=done,
+        )
 
-    stakes = [*map(stakes_of, range(len(changed)))]
     ignored = options.gate.ignored
-    found: list[Phase] = [
-        CheckCluster("", ignored) if require_healthy else RecordProblems("", ignored, stakes[0]),
-        *before,
-    ]
-    previous: Batch = ()
     checks_pods = (affects_pods or drains or _UNDER_PODS.intersection(restarts)) and "connectivity" not in ignored
-    for batch, gate, stake in zip(changed, gates, stakes, strict=True):
+    *gates, last_gate = _gate_settings(options, changed)
+    sequence: list[Phase] = []
+    if require_healthy:
+        sequence.append(CheckCluster(ignored=ignored))
+    else:
+        sequence.append(RecordProblems(ignored=ignored, next_batch=next_batch(0)))
+    sequence += before
+    previous: Batch = ()
+    for position, (batch, gate) in enumerate(zip(changed, gates, strict=True)):
         if batch[0] not in planes:
-            found, before_workers = [*found, *before_workers], ()
+            sequence += before_workers
+            before_workers = ()
         if require_healthy:  # a resume repeats the phases that have the `host` at which the operation stopped
             host = batch[0] if len(batch) == 1 else ""
-            found.append(HealthGate(host, batch, gate, previous, done=done, uncordon=uncordon, stakes=stake))
+            sequence.append(HealthGate(host, batch, gate, previous, uncordon=uncordon, next_batch=next_batch(position)))
         elif previous:
-            found.append(HealthGate("", batch, gate, previous, tolerant=True, done=done, stakes=stake))
+            sequence.append(HealthGate("", batch, gate, previous, tolerant=True, next_batch=next_batch(position)))
         elif gate.windows or gate.command:  # nothing has changed yet, so only the operator's own conditions apply
             own = msgspec.structs.replace(gate, settle_s=0.0, ignored=get_args(GateName))
-            found.append(HealthGate("", batch, own, tolerant=True, done=done, stakes=stake))
-        found += feature.phases(coordinator, hooks.BeforeBatch(batch, done)) if checks_pods else ()
+            sequence.append(HealthGate("", batch, own, tolerant=True, next_batch=next_batch(position)))
+        if checks_pods:
+            sequence += feature.phases(coordinator, hooks.BeforeBatch(batch, done))
         if batch[0] in planes and SERVING.intersection(restarts):
-            found += shift_traffic_phases(coordinator, batch[0], done)
-        found += step_of(batch)
-        found += feature.phases(coordinator, hooks.AfterBatch(batch, options.gate)) if checks_pods else ()
+            sequence += shift_traffic_phases(coordinator, batch[0], done)
+        sequence += step_of(batch)
+        if checks_pods:
+            sequence += feature.phases(coordinator, hooks.AfterBatch(batch, options.gate))
         previous = batch
-    return (*found, *before_workers, *after, HealthGate(settings=last, previous=previous, tolerant=not require_healthy))
+    final_gate = HealthGate(settings=last_gate, previous=previous, tolerant=not require_healthy, reports_spread=drains)
+    return (*sequence, *before_workers, *after, final_gate)
+
+
+def _groups(options: RolloutOptions, planes: Collection[str]) -> Callable[[str], int]:
+    """Return a function that gives the hosts that can take each other's place the same number."""
+    numbers = {name: number for number, group in enumerate(options.groups) for name in group}
+    numbers |= dict.fromkeys(planes, _CONTROL_PLANE_GROUP)
+    return lambda name: numbers.get(name, len(options.groups))
+
+
+def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequence[str]) -> list[HostGroup]:
+    """Return hosts that are in rollout order as the groups from which the gates choose each batch."""
+    planes = {host.name for host in coordinator.hosts.control_planes()}
+    workers = sum(name not in planes for name in hosts)
+    largest_batch = upgrades.max_unavailable_count(options.max_unavailable, workers)
+    groups = []
+    for number, names in groupby(hosts, _groups(options, planes)):
+        if number == _CONTROL_PLANE_GROUP:
+            groups.append(HostGroup(list(names)))
+        else:
+            groups.append(HostGroup(list(names), largest_batch, is_size_fixed=bool(options.max_unavailable)))
+    return groups
 
 
 def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[str] | None = None) -> list[Batch]:
@@ -135,19 +175,53 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
     ]
 
 
-def _divided(options: RolloutOptions, order: list[Batch], step: Step, group_of: Callable[[str], object]) -> list[Batch]:
-    """Apply the splits to the batches. A split that matches none, or a host that always goes alone, has no effect."""
-    most, start = max(map(len, order), default=1), 0
+def _after_splits(
+    options: RolloutOptions, order: list[Batch], step: Step, group_of: Callable[[str], int]
+) -> list[Batch]:
+    """Apply the splits to the batches. A split that matches no batch has no effect."""
+    largest = max(map(len, order), default=1)
+    start = 0
     for split in options.splits:
-        matches = (at for at in range(start, len(order)) if any(each.title == split.step for each in step(order[at])))
-        if (at := next(matches, None)) is None or group_of(order[at][0]) == order[at][0]:
+        positions = range(start, len(order))
+        position = next((at for at in positions if any(phase.title == split.step for phase in step(order[at]))), None)
+        if position is None:
             continue
-        first, left = {*split.first}, [name for batch in order[at:] for name in batch]
-        groups = ([*names] for _, names in groupby((name for name in left if name not in first), group_of))
-        size = most if options.max_unavailable else 1 if split.failed else min(most, 2 * len(first))
-        batch = tuple(name for name in left if name in first)
-        order, start = [*order[:at], *filter(None, [batch]), *upgrades.batches(groups, size or 1, most)], at
-    return [*filter(step, order)]
+        if group_of(order[position][0]) == _CONTROL_PLANE_GROUP:
+            order = order[:position] + _reorder_control_plane(order[position:], split, group_of)
+        else:
+            size = largest if options.max_unavailable else _size_after(split, largest)
+            order = order[:position] + _regroup(order[position:], split, group_of, size, largest)
+        start = position
+    return list(filter(step, order))
+
+
+def _size_after(split: Split, largest: int) -> int:
+    """Return the size of the batch that follows a split, if batches grow."""
+    if split.failed:
+        return 1
+    return max(1, min(largest, 2 * len(split.first)))
+
+
+def _reorder_control_plane(order: list[Batch], split: Split, group_of: Callable[[str], int]) -> list[Batch]:
+    """Reorder the control-plane hosts with which `order` begins. They stay alone, and the workers stay as they are."""
+    planes = list(takewhile(lambda batch: group_of(batch[0]) == _CONTROL_PLANE_GROUP, order))
+    planes.sort(key=lambda batch: (batch[0] not in split.first, batch[0] in split.last))
+    return planes + order[len(planes) :]
+
+
+def _regroup(order: list[Batch], split: Split, group_of: Callable[[str], int], size: int, largest: int) -> list[Batch]:
+    """Return the split's own batch, and then the other hosts of `order` in new batches that begin with `size` hosts."""
+    hosts = [name for batch in order for name in batch]
+    chosen = set(split.first)
+    first = tuple(name for name in hosts if name in chosen)
+    groups = []
+    for number, names in groupby((name for name in hosts if name not in chosen), group_of):
+        if number == _CONTROL_PLANE_GROUP:  # in a rollback, they follow the workers
+            groups += [[name] for name in names]
+        else:
+            groups.append(sorted(names, key=lambda name: name in split.last))
+    later = upgrades.batches(groups, size, largest)
+    return [first, *later] if first else later
 
 
 def _gate_settings(options: RolloutOptions, order: Sequence[Batch]) -> list[GateSettings]:

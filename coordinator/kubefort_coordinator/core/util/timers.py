@@ -11,6 +11,8 @@ Purpose = Literal[
     "detach",
     "dns-move",
     "drain",
+    "drain-api",
+    "drain-overtime",
     "etcd-data-lost",
     "etcd-unreachable",
     "forced-reset",
@@ -30,6 +32,7 @@ Purpose = Literal[
     "service-addresses",
     "serving",
     "snapshot-copy",
+    "uncordon",
 ]
 BOUNDS: tuple[Purpose, ...] = ("admission", "drain", "reboot")
 """Timers that limit a long wait for a host. The runner journals them, so that a new leader continues them. The others

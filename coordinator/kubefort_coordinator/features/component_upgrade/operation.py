@@ -28,9 +28,9 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.operations.upgrade.cluster import check_rollout, planned_etcd
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import before_etcd
 from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts, end_smoke_tests
-from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.cordon import return_to_service
+from kubefort_coordinator.core.phases.drain import vacate
 from kubefort_coordinator.core.phases.shift_traffic import downtime_warning
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
@@ -51,7 +51,11 @@ def phases(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tu
         return [UpgradeComponent("", component, version, requested_at, settings, hosts=batch)]
 
     if ahead:  # a repair, so the cluster need not be healthy
-        return rollout.phases(arguments, coordinator, step, order=[(host,) for host in ahead], restarts=[component])
+        order = [(host,) for host in ahead]
+        drains = component != "etcd"
+        return rollout.phases(
+            arguments, coordinator, step, order=order, restarts=[component], drains=drains, is_rollback=True
+        )
     bundled = is_override(component, version)
     before: list[Phase] = [TryArtifacts("", version, component, arguments.ignored_checks)] if bundled else []
     if component == "etcd":
@@ -191,9 +195,13 @@ def warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> 
 
 async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     component, version, ahead = arguments.component, arguments.version, _ahead(arguments, coordinator)
-    hosts = [] if component == "etcd" else ahead or [host.name for host in coordinator.hosts.members()]
+    resolved = rollout.resolve(arguments, coordinator)
+    planned = [name for batch in rollout.batches(resolved, coordinator) for name in batch]
+    hosts = [] if component == "etcd" else ahead or planned
     drained = (name for name in hosts if component != "containerd" or runtimes.is_affected(coordinator, name, version))
-    drain = hooks.Drain(tuple(drained), arguments.drain.for_repair(bool(ahead)), maintenance=True, gate=arguments.gate)
+    settings = arguments.drain.for_repair(bool(ahead))
+    kind = None if ahead else OPERATION_TYPE.name  # nothing that the upgrade has broken holds its rollback
+    drain = hooks.Drain(tuple(drained), settings, maintenance=True, kind=kind, options=resolved)
     return await feature.blockers(coordinator, drain)
 
 
@@ -310,7 +318,7 @@ class UpgradeComponent(ChangeHosts):
         if self.component == "etcd":
             return await host_health.stop_blocker(coordinator, host.name, "etcd")
         if not host.containerd:
-            wait = await cordon.vacate(coordinator, host.name, self.settings)
+            wait = await vacate(coordinator, host.name, self.settings)
             # etcd keeps running, so do not transfer its leadership, which could fail a write.
             if not wait and host.etcd is not None:
                 wait = await health_gates.etcd_blocker(coordinator, HealthBaseline())

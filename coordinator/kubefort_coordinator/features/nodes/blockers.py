@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
@@ -14,13 +13,17 @@ from kubefort.model.text import first_lines, format_names, printable
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
-from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core import hooks, rollout
+from kubefort_coordinator.core.checks import pods_gate
 from kubefort_coordinator.core.clients.kubernetes import drain, owners
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Paused
 from kubefort_coordinator.core.phases.cordon import is_only_node
-from kubefort_coordinator.core.phases.keep_available import find_crowded
+from kubefort_coordinator.core.rules import drain as rules
+from kubefort_coordinator.core.rules import forecast, reader
+from kubefort_coordinator.core.rules.view import parse_pod
 from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 from kubefort_coordinator.features.nodes import admission
 
@@ -28,7 +31,8 @@ FEW_HOSTS, MAX_PODS, PLAN_S = 20, 10_000, 20.0
 """For more than a few hosts, a plan reads the first pods of the whole cluster."""
 SHOWN = 30
 """Of each kind of blocker."""
-_AT_TIMEOUT = {"stop": "stop", "delete": "delete them", "ignore": "leave them"}
+MAX_DOWNTIME = 200
+"""The most workloads whose downtime a plan names. A confirmation covers no others."""
 
 
 async def await_admission(coordinator: Coordinator, step: hooks.Drain) -> str:
@@ -44,8 +48,9 @@ async def await_admission(coordinator: Coordinator, step: hooks.Drain) -> str:
     instead = (
         "" if settings.scheduled else "; to lose these pods instead, re-run the command with --ignore-admission-errors"
     )
-    instead += "\nto skip one workload, resume with --ignore-workloads NAMESPACE/NAME" * step.maintenance
-    raise KubefortError(
+    instead += "\nto skip one workload, resume with --ignore-workloads NAMESPACE/NAME"
+    error = Paused if step.maintenance else KubefortError
+    raise error(
         f"cannot drain node {name}: timed out after {settings.timeout_s:.0f} s waiting for {wait}",
         f"run `kfctl doctor`, repair the webhook or change the policy or quota, and then resume{instead}",
     )
@@ -53,10 +58,13 @@ async def await_admission(coordinator: Coordinator, step: hooks.Drain) -> str:
 
 async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.Drain) -> str:
     api = coordinator.kubernetes()
-    pods = _not_ignored(await api.list("Pod", fields=f"spec.nodeName={name}"), step)
+    pods = _not_ignored(await api.list("Pod", fields=f"spec.nodeName={name}"), step.settings)
+    cordon = coordinator.records.require_host(name).cordon
+    if cordon is not None and cordon.start is not None:  # a pod that came later is not evicted
+        pods = [pod for pod in pods if cordon.start.lists(drain.uid_of(pod))]
     # DaemonSet pods end with a reboot, or are replaced by an upgrade. They count only at the start: later, a webhook
     # may be down because the drain has evicted it, and need this node back.
-    is_start = step.maintenance and coordinator.records.require_host(name).cordon is None
+    is_start = step.maintenance and cordon is None
     verdicts = await admission.check(api, admission.replaceable(pods if is_start else drain.evictable(pods)))
     found = [*((each, refusal.message) for each, refusal in verdicts.refused), *verdicts.unknown]
     if not found or not (await api.node_ready(name))[0]:  # its pods are lost already, and may include the webhook's
@@ -82,54 +90,94 @@ async def find(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> l
     """
     if not step.hosts:
         return []
-    api, settings, clock = coordinator.kubernetes(), step.settings, asyncio.get_running_loop().time
+    api = coordinator.kubernetes()
+    settings = pods_gate.with_ignored_workloads(step.settings, step.options.gate)
+    step = step._replace(settings=settings)
+    clock = asyncio.get_running_loop().time
     end = clock() + total_s
-    stays = step.maintenance and await within(total_s, is_only_node(coordinator))
+    is_drained = not (step.maintenance and await within(total_s, is_only_node(coordinator)))
     pods, is_complete = await _read_pods(api, step.hosts, (end - clock()) / 2)
     pods = in_turns(pods, drain.full_name)
     evicted = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
-    recreated = [] if settings.ignore_admission_errors else pods if step.maintenance else evicted
-    verdicts, (refused, unknown) = await asyncio.gather(
-        admission.check(api, admission.replaceable(_not_ignored(recreated, step)), end - clock()),
-        _try_evictions(api, [] if stays else evicted, end - clock()),
+    recreated = pods if step.maintenance else evicted
+    if settings.ignore_admission_errors:
+        recreated = []
+
+    verdicts, (refused, unknown), predictions = await asyncio.gather(
+        admission.check(api, admission.replaceable(_not_ignored(recreated, settings)), end - clock()),
+        _try_evictions(api, evicted if is_drained else [], end - clock()),
+        _forecast(coordinator, step if is_drained and pods else step._replace(hosts=()), end - clock()),
     )
-    irreplaceable = _by_reason((each, refusal.message) for each, refusal in verdicts.refused)
-    then = f"will wait {settings.timeout_s:.0f} s, and then {_AT_TIMEOUT[settings.on_timeout]}"
-    ended = evicted if step.reboots or not stays else []
-    kinds = (
-        [f"{_drain_of(each)} will stop: {_pods(each)} cannot be recreated ({why})" for why, each in irreplaceable],
-        [*_lost(ended, replace(settings, confirmed=not settings.scheduled))],
-        [f"{_pods(each)} cannot be evicted now ({why}), so {_drain_of(each)} {then}" for why, each in refused],
-    )
-    found: list[str | Loss] = [line for lines in kinds for line in first_lines(lines, SHOWN)]
+    ended = evicted if is_drained or step.ends_pods else []
+    lines: list[str | Loss] = []
+    lines += first_lines(list(_irreplaceable(verdicts)), SHOWN)
+    lines += first_lines(list(_refusals(ended, settings, is_drained=is_drained)), SHOWN)
+    lines += first_lines([_refused_eviction(group, why, settings) for why, group in refused], SHOWN)
     if _asks(settings):
-        found += (Loss("emptydir", line) for line in first_lines([*_scratch_data(ended)], SHOWN))
-    if step.maintenance and not stays:
-        with suppress(TimeoutError):  # without the question, such a drain stops
-            found += await within(end - clock(), _downtime(api, step, evicted))
-    if unchecked := [*unknown, *(pod for each, _ in verdicts.unknown for pod in each)]:
-        found.append(f"not checked, because the dry run got no answer in time: {_pods(unchecked)}")
+        lines += [Loss("emptydir", line) for line in first_lines(list(_scratch_data(ended)), SHOWN)]
+    lines += predictions
+    if unchecked := [*unknown, *(pod for group, _ in verdicts.unknown for pod in group)]:
+        lines.append(f"not checked, because the dry run got no answer in time: {_pods(unchecked)}")
     if not is_complete:
         how = "to check a host, run `kfctl node drain HOST --dry-run`"
-        found.append(_unchecked(f"only {len(pods)} pods were checked; {how}", settings))
-    return found
+        lines.append(_unchecked(f"only {len(pods)} pods were checked; {how}", settings))
+    return lines
 
 
-def _not_ignored(pods: Iterable[Object], step: hooks.Drain) -> list[Object]:
-    return [pod for pod in pods if not owners.workload_of(pod).matches(step.gate.ignored_workloads)]
+def _not_ignored(pods: Iterable[Object], settings: DrainSettings) -> list[Object]:
+    return [pod for pod in pods if not owners.workload_of(pod).matches(settings.ignored_workloads)]
 
 
-async def _downtime(api: KubernetesClient, step: hooks.Drain, evicted: Iterable[Object]) -> list[str | Loss]:
-    """Return a line for each workload that a rollout may be unable to leave a ready pod."""
-    sharing = Counter((owners.workload_of(pod), pod["spec"]["nodeName"]) for pod in _not_ignored(evicted, step))
-    if max(sharing.values(), default=0) < 2:
+def _irreplaceable(verdicts: admission.Verdicts) -> Iterator[str]:
+    for why, pods in _by_reason((group, refusal.message) for group, refusal in verdicts.refused):
+        yield f"{_drain_of(pods)} will stop: {_pods(pods)} cannot be recreated ({why})"
+
+
+def _refused_eviction(pods: Sequence[Object], why: str, settings: DrainSettings) -> str:
+    then = f"{forecast.AT_TIMEOUT[settings.on_timeout]} after {settings.timeout_s:.0f} s, unless that changes"
+    return f"{_pods(pods)} cannot be evicted now ({why}), so {_drain_of(pods)} {then}"
+
+
+async def _forecast(coordinator: Coordinator, step: hooks.Drain, total_s: float) -> list[str | Loss]:
+    """Return what the rules predict for the drains, as far as the time allows."""
+    if not step.hosts:
         return []
-    crowded = await find_crowded(api)
-    found = [f"{each}, on {node}" for each, node in crowded.items() if (each, node) in sharing]
-    if not step.settings.scheduled:
-        return [Loss("downtime", line) for line in first_lines(found, SHOWN)]
-    why = "may stop a drain: no other node may accept its pods (allow downtime with rebootSchedule.ignoreWorkloads)"
-    return [*first_lines([f"{line}, {why}" for line in found], SHOWN)]
+    api = coordinator.kubernetes()
+    gate = step.options.gate
+    groups = rollout.host_groups(step.options, coordinator, step.hosts)
+    plan = forecast.PlannedDrains(groups, step.settings, gate if step.maintenance else None, step.ends_pods)
+    predictions: list[forecast.Prediction] = []
+    lines: list[str | Loss] = []
+    try:
+        async with asyncio.timeout(total_s):
+            view = await reader.with_placement(api, await reader.read_pods(api))
+            if step.kind is not None:
+                waits = await pods_gate.left_by_stopped_rollout(coordinator, view, step.kind, gate)
+                why = "a health gate will stop the rollout, because of the hosts that the last attempt has changed"
+                lines += first_lines([f"{why}: it waits for {wait}" for wait in waits], SHOWN)
+            batches = forecast.predict(view, plan, coordinator.clock())
+            while (of_batch := await asyncio.to_thread(next, batches, None)) is not None:
+                predictions += of_batch
+    except TimeoutError:  # without the question, a drain that needs an answer stops
+        lines.append("not every drain was checked for pods that cannot move, because that took too long")
+    lines += first_lines([prediction.message for prediction in predictions if prediction.kind == "stop"], SHOWN)
+    lines += first_lines([prediction.message for prediction in predictions if prediction.kind == "notice"], SHOWN)
+    return lines + _downtime([prediction for prediction in predictions if prediction.kind == "downtime"], step.settings)
+
+
+def _downtime(predictions: Sequence[forecast.Prediction], settings: DrainSettings) -> list[str | Loss]:
+    """Return a loss for each workload that will have no ready pod. For a schedule, which cannot agree, return stops."""
+    if settings.scheduled:
+        why = "will stop a drain: its last ready pod would go (allow that with rebootSchedule.ignoreWorkloads)"
+        return list(first_lines([f"{prediction.message}, {why}" for prediction in predictions], SHOWN))
+    named = in_turns(predictions, lambda prediction: prediction.workload.namespace)[:MAX_DOWNTIME]
+    losses: list[str | Loss] = [
+        Loss("downtime", prediction.message, str(prediction.workload), prediction.is_degraded) for prediction in named
+    ]
+    if len(predictions) > len(named):
+        more = len(predictions) - len(named)
+        losses.append(f"a drain will stop for the last ready pods of {more} more workloads; see --ignore-workloads")
+    return losses
 
 
 def _asks(settings: DrainSettings) -> bool:
@@ -143,7 +191,7 @@ def _unchecked(message: str, settings: DrainSettings) -> str | Loss:
 
 def _scratch_data(pods: Iterable[Object]) -> Iterator[str]:
     """Yield a line for each workload whose emptyDir data the confirmation covers."""
-    for group in admission.grouped(filter(drain.has_scratch_data, pods)).values():
+    for group in admission.grouped(pod for pod in pods if parse_pod(pod).empty_dir == "scratch").values():
         owner = admission.controller(group[0])
         of = printable(f" of {owner['kind']} {owner.get('name', '')}", 100) if owner else ""
         yield _pods(group) + of
@@ -169,13 +217,26 @@ async def _read_pods(api: KubernetesClient, hosts: Collection[str], seconds: flo
     return found, False
 
 
-def _lost(pods: Iterable[Object], settings: DrainSettings) -> Iterator[str]:
+def _refusals(pods: Iterable[Object], settings: DrainSettings, *, is_drained: bool) -> Iterator[str]:
     """Yield a line for each workload whose pods or data would be lost, and for each flag that it needs."""
-    for first, *others in admission.grouped(pod for pod in pods if drain.eviction_blocker(pod, settings)).values():
-        also = f"; likewise {_pods(others)}" if others else ""
-        managed = replace(settings, delete_unmanaged_pods=True)
-        for why in filter(None, dict.fromkeys(drain.eviction_blocker(first, each) for each in (settings, managed))):
-            yield f"{_drain_of([first, *others])} will stop: {why}{also}"
+    settings = replace(settings, confirmed=not settings.scheduled)  # the plan's question asks for that
+    refusals_of = rules.refusals_of if is_drained else rules.refusals_without_drain
+    for group in admission.grouped(pods).values():
+        refused = [pod for pod in group if refusals_of([parse_pod(pod)], settings)]
+        if refused:
+            also = f"; likewise {_pods(refused[1:])}" if len(refused) > 1 else ""
+            for why in refusals_of([parse_pod(refused[0])], settings):
+                yield f"{_drain_of(refused)} will stop: {why}{also}"
+        elif is_drained and rules.finishes_alone(parse_pod(group[0])):
+            yield _unfinished_pod(group, settings)
+
+
+def _unfinished_pod(pods: Sequence[Object], settings: DrainSettings) -> str:
+    what = f"{_pods(pods)}, which has no controller, to finish"
+    wait = f"{_drain_of(pods)} waits up to {settings.timeout_s:.0f} s for {what}"
+    if settings.delete_unmanaged_pods or settings.on_timeout != "stop":
+        return wait
+    return f"{wait}, and may stop then"
 
 
 async def _try_evictions(

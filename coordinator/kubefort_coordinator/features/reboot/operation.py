@@ -27,7 +27,6 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core import feature, hooks, rollout
 from kubefort_coordinator.core.checks import etcd_members, host_health
-from kubefort_coordinator.core.clients.kubernetes.drain import pods_of
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.engine import concurrency
@@ -35,6 +34,9 @@ from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
 from kubefort_coordinator.core.phases import cordon, detach, drain
 from kubefort_coordinator.core.phases.cordon import return_to_service
+from kubefort_coordinator.core.phases.evict import require_evictable
+from kubefort_coordinator.core.rules.drain import refusals_without_drain
+from kubefort_coordinator.core.rules.reader import read_pods_on
 from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
@@ -98,8 +100,10 @@ def _warnings(arguments: RebootArguments, coordinator: Coordinator) -> Iterator[
 
 
 async def live_warnings(arguments: RebootArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
+    resolved = resolve(arguments, coordinator)
+    hosts = tuple(name for batch in rollout.batches(resolved, coordinator) for name in batch)
     drains = hooks.Drain(
-        resolve(arguments, coordinator).hosts, arguments.drain, maintenance=True, reboots=True, gate=arguments.gate
+        hosts, arguments.drain, maintenance=True, ends_pods=True, kind=OPERATION_TYPE.name, options=resolved
     )
     return await feature.blockers(coordinator, drains)
 
@@ -308,8 +312,9 @@ class RebootNodes(BatchPhase):
         if self.arguments.scheduled:  # read again, so that a resume follows a corrected cluster.yaml
             settings = drain_settings(coordinator.records.require_cluster().cluster.reboot_schedule)
         if await cordon.is_only_node(coordinator):  # it is not drained, but its shutdown ends the pods all the same
-            cordon.require_evictable(name, await pods_of(coordinator.kubernetes(), name), settings)
-        wait = await drain.drain_host(coordinator, name, settings)
+            view = await read_pods_on(coordinator.kubernetes(), name)
+            require_evictable(name, refusals_without_drain(view.pods, settings), settings)
+        wait = await drain.drain_host(coordinator, name, settings, ends_pods=True)
         wait = wait or await detach.await_volumes(coordinator, name, settings)
         if coordinator.records.require_host(name).role == CONTROL_PLANE and "nodes" not in self.arguments.gate.ignored:
             # The gate was passed before the drain and the update, which may have taken hours.

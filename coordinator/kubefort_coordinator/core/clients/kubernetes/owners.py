@@ -1,24 +1,18 @@
-"""Group the pods of a cluster by the objects that own them, and read how many pods those want."""
+"""Find the objects that own pods, and read how many pods they want."""
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
-from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from kubefort.kubeadm.documents import quantity
-from kubefort.model.connectivity import NAMESPACE
 from kubefort.model.document import Object
 from kubefort.model.text import printable
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed
-from kubefort_coordinator.core.clients.kubernetes.large import IS_OUTLINE
-from kubefort_coordinator.core.clients.kubernetes.workloads import counts, pod_ready
+from kubefort_coordinator.core.clients.kubernetes.workloads import counts
 
 MAX_NAME = 253
 _APPS = "apps/v1"
@@ -81,98 +75,6 @@ def is_live(pod: Object) -> bool:
     """Return whether a pod has not finished, and is not terminating."""
     is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
     return not is_finished and "deletionTimestamp" not in pod["metadata"]
-
-
-def keeps_running(pod: Object) -> bool:
-    """Return whether a pod is a server, as opposed to one that runs to completion."""
-    return bool(pod["spec"].get("restartPolicy", "Always") == "Always")
-
-
-class Pod(NamedTuple):
-    """`node` is "" until it is scheduled. `created` is RFC 3339 in UTC. `requests` is in cores, bytes and pieces."""
-
-    node: str
-    ready: bool
-    created: str
-    requests: Counter[str]
-
-
-@dataclass
-class Group:
-    """The live pods of one controller. All other attributes are those of the first pod.
-
-    Attributes:
-        stays: A drain does not evict the pods.
-        constraints: The fields of the spec that `scheduling.admits` reads.
-        is_tied: Something else may keep a replacement from starting on a node, such as a volume or another pod.
-    """
-
-    workload: Owner
-    labels: dict[str, str]
-    stays: bool
-    keeps_running: bool
-    constraints: Object
-    has_claims: bool
-    is_tied: bool
-    pods: list[Pod] = field(default_factory=list)
-
-
-Groups = dict[Owner, Group]
-
-
-async def read_pods(api: KubernetesClient) -> Groups:
-    """Return the pods of the cluster, except for those that Kubefort checks itself. Raises the client's errors."""
-    groups: Groups = {}
-    async for page in api.pages("Pod"):
-        add_pods(groups, page)
-        await asyncio.sleep(0)
-    return groups
-
-
-def add_pods(groups: Groups, pods: Iterable[Object]) -> Groups:
-    """Add pods to `groups` as `read_pods` does, and return `groups`."""
-    for pod in filter(is_live, pods):
-        metadata, spec, workload = pod["metadata"], pod["spec"], workload_of(pod)
-        is_static = "kubernetes.io/config.mirror" in (metadata.get("annotations") or {})
-        if workload.namespace == NAMESPACE or (is_static and workload.namespace == "kube-system"):
-            continue
-        owner = workload if workload == COREDNS else owner_of(pod)  # an upgrade replaces its ReplicaSet
-        if owner not in groups:
-            has_claims = any("persistentVolumeClaim" in each for each in spec.get("volumes") or ())
-            groups[owner] = Group(
-                workload,
-                metadata.get("labels") or {},
-                stays=is_static or owner.is_daemon_set,
-                keeps_running=keeps_running(pod),
-                constraints={key: spec.get(key) for key in ("nodeSelector", "affinity", "tolerations")},
-                has_claims=has_claims,
-                is_tied=has_claims or IS_OUTLINE in pod or _depends_on_other_pods(spec),
-            )
-        created = metadata.get("creationTimestamp", "")
-        groups[owner].pods.append(Pod(spec.get("nodeName") or "", pod_ready(pod), created, _requests(spec)))
-    return groups
-
-
-def _depends_on_other_pods(spec: Object) -> bool:
-    affinities = ((spec.get("affinity") or {}).get(key) or {} for key in ("podAffinity", "podAntiAffinity"))
-    return (
-        any(each.get("requiredDuringSchedulingIgnoredDuringExecution") for each in affinities)
-        or any(each.get("whenUnsatisfiable") == "DoNotSchedule" for each in spec.get("topologySpreadConstraints") or ())
-        or any(port.get("hostPort") for each in spec.get("containers") or () for port in each.get("ports") or ())
-    )
-
-
-def _requests(spec: Object) -> Counter[str]:
-    def amounts(part: Object) -> Counter[str]:
-        listed = (part.get("resources") or {}).get("requests") or {}
-        return Counter({name: quantity(value) or 0.0 for name, value in listed.items()})
-
-    total = Counter(pods=1)
-    for container in spec.get("containers") or ():
-        total += amounts(container)
-    for container in spec.get("initContainers") or ():
-        total = total + amounts(container) if container.get("restartPolicy") else total | amounts(container)
-    return total | amounts(spec)
 
 
 async def read_owner(api: KubernetesClient, owner: Owner) -> Object | None:

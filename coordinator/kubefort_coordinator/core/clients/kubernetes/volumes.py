@@ -43,18 +43,26 @@ async def in_use(kubernetes: KubernetesClient, node: Object, staying: Sequence[O
 async def bound_to(kubernetes: KubernetesClient, pods: Iterable[Object]) -> set[str]:
     """Return the names of the PersistentVolumes that these pods claim."""
     found = set()
-    for namespace, name in {claim for pod in pods for claim in _claims(pod)}:
+    claims = {(pod["metadata"]["namespace"], name) for pod in pods for name in _all_claim_names(pod)}
+    for namespace, name in claims:
         claim = await kubernetes.get("PersistentVolumeClaim", name, namespace)
         if claim and claim["spec"].get("volumeName"):
             found.add(claim["spec"]["volumeName"])
     return found
 
 
-def _claims(pod: Object) -> Iterator[tuple[str, str]]:
+def claim_names(pod: Object) -> Iterator[str]:
+    """Yield the names of the PersistentVolumeClaims that outlive a pod."""
     for volume in pod["spec"].get("volumes") or ():
-        generated = f"{pod['metadata']['name']}-{volume['name']}" if "ephemeral" in volume else ""
-        if claim := volume.get("persistentVolumeClaim", {}).get("claimName", generated):
-            yield pod["metadata"]["namespace"], claim
+        if "persistentVolumeClaim" in volume:
+            yield volume["persistentVolumeClaim"].get("claimName", "")
+
+
+def _all_claim_names(pod: Object) -> Iterator[str]:
+    yield from filter(None, claim_names(pod))
+    for volume in pod["spec"].get("volumes") or ():
+        if "ephemeral" in volume:
+            yield f"{pod['metadata']['name']}-{volume['name']}"
 
 
 async def only_on(kubernetes: KubernetesClient, name: str) -> list[str]:

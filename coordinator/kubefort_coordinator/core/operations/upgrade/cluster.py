@@ -280,7 +280,10 @@ async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -
     running = partial(running_version, coordinator.records.require_cluster())
     due = (name for batch in rollout.batches(resolved, coordinator) for name in batch)
     hosts = tuple(name for name in due if running(coordinator.records.require_host(name)) != arguments.version)
-    drain = hooks.Drain(hosts, arguments.drain.for_repair(arguments.rollback), maintenance=True, gate=arguments.gate)
+    if arguments.rollback:  # it goes in reverse, and nothing that the upgrade has broken holds it
+        drain = hooks.Drain(hosts[::-1], arguments.drain.for_repair(), maintenance=True, options=resolved)
+    else:
+        drain = hooks.Drain(hosts, arguments.drain, maintenance=True, kind=OPERATION_TYPE.name, options=resolved)
     found = await asyncio.gather(
         check_compatibility(coordinator, arguments.version), feature.blockers(coordinator, drain)
     )

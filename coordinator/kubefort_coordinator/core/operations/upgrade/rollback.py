@@ -56,6 +56,7 @@ def phases(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[Phase
         lambda batch: [RollBackNodes(hosts=batch, version=version, settings=arguments.drain.for_repair())],
         order=[*plan.workers, *((host,) for host in plan.control_planes)],
         drains=True,
+        is_rollback=True,
         before=(DistributePreviousArtifacts(version=version), *(cluster_wide if plan.adopted else ())),
     )
     return (*reverse, CompleteUpgrade())

@@ -30,6 +30,8 @@ from kubefort.model.spec import (
 from kubefort.model.status import Facts, NodeStatus
 from kubefort.model.tunnel import TunnelUse
 
+from kubefort_coordinator.core.rules.drain import DrainStart
+
 
 class Settings(Document, frozen=True):
     """The address at which agents reach the coordinator. Written by `setup`.
@@ -153,11 +155,13 @@ class Cordon(Document, frozen=True):
     """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it.
 
     `needs` are the steps of the connectivity check that must pass first, because one of them broke in a rollout.
+    `start` is what its drain found at the start, or None before that.
     """
 
     was_cordoned: bool = False
     keep: bool = False
     needs: tuple[Step, ...] = ()
+    start: DrainStart | None = None
 
 
 class LabelsAndTaints(Document, frozen=True):

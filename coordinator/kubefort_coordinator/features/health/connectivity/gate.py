@@ -131,10 +131,9 @@ async def _check(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]
 async def _settle(coordinator: Coordinator, name: str, needed: tuple[Step, ...], result: Result | None) -> str:
     fault = result.broken(needed) if result else None
     if not needed or (result and not fault):
-        await cordon.release(coordinator, name)
-        return ""
+        return await cordon.release_in_rollout(coordinator, name)
     if fault and fault.step == "create":  # not the node's fault, and the webhook that fails may need this node
-        await cordon.release(coordinator, name)
+        await cordon.release_in_rollout(coordinator, name)
     elif (held := coordinator.records.require_host(name).cordon) is not None:
         coordinator.publisher.update_host(name, cordon=replace(held, needs=needed))
     if fault is None:

@@ -1,0 +1,149 @@
+"""Hold a drained host until the pods that moved to the first changed host of its role have run for a while.
+
+That host was empty when its gate passed, so the pods of the next drain are the first evidence that it can run pods.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+from math import inf
+
+from kubefort.model.cluster import Role
+from kubefort.model.operation import DrainSettings, GateSettings
+from msgspec.structs import replace
+
+from kubefort_coordinator.core.checks import pods_gate
+from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import Paused
+from kubefort_coordinator.core.rules import batches, health, reader
+from kubefort_coordinator.core.rules.health import WorkloadBaseline
+from kubefort_coordinator.core.rules.placement import Placement
+
+POLL_INTERVAL_S = 1.0
+POLL_REST_FACTOR = 2
+"""In a large cluster, the trial rests this multiple of the time that its last poll took."""
+
+
+@dataclass
+class BatchTrial:
+    """What the last poll found. All hosts of a batch share it, because a poll reads every pod.
+
+    Attributes:
+        is_due: False if no host of the role has changed, or one has passed already.
+        kept: Host -> the UIDs of its pods that cannot move; None before the first poll. The moved pods may need them,
+            and they would be down for the whole trial, so they leave after it.
+        under_way: See `health.pods_under_way`.
+    """
+
+    is_due: bool = False
+    kept: dict[str | None, set[str]] | None = None
+    verdict: health.Trial = field(default_factory=lambda: health.Trial({}, has_evidence=False))
+    under_way: list[Owner] = field(default_factory=list)
+    next_poll: float = -inf
+    uptimes: pods_gate.UptimeWatch = field(default_factory=pods_gate.UptimeWatch)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+def reset(coordinator: Coordinator) -> None:
+    """Forget the trial of the last batch, or of a rollout that has stopped."""
+    coordinator.forget(BatchTrial)
+
+
+async def kept_pods(coordinator: Coordinator, name: str, settings: DrainSettings) -> set[str]:
+    """Return the UIDs of the pods that the drain of a host must leave, until `let_go`."""
+    trial = await _poll(coordinator, name, settings)
+    if not trial.is_due or trial.kept is None:
+        return set()
+    return trial.kept.get(name, set())
+
+
+def let_go(coordinator: Coordinator, name: str) -> None:
+    """Let the drain of a host evict the pods that cannot move. If one moves after all, it is on trial too."""
+    trial = coordinator.memory(BatchTrial)
+    if trial.kept is not None:
+        trial.kept.pop(name, None)
+    trial.next_poll = -inf
+    coordinator.timers.reset("moved-pods", name)
+
+
+async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> str:
+    """Return what a drained host waits for, or "". Raises Paused after the gate's timeout."""
+    trial = await _poll(coordinator, name, settings)
+    if not trial.is_due:
+        return ""
+    gate = pods_gate.settings(coordinator)
+    elapsed_s = coordinator.timers.elapsed("moved-pods", name)
+    if trial.verdict.waits:
+        workload, what = next(iter(trial.verdict.waits.items()))
+        if elapsed_s < gate.timeout_s + gate.min_pod_uptime_s:
+            return what
+        coordinator.timers.reset("moved-pods", name)
+        raise Paused(
+            f"cannot change {name}: timed out after {gate.timeout_s:.0f} s waiting for {what}",
+            "run `kubectl describe pod` to see whether the change to its host is the cause; if it is not, "
+            f"resume with --ignore-workloads {workload.full_name}",
+        )
+    # A controller may never replace a pod. The next gate reports that, so it does not stop the rollout here.
+    if trial.under_way and elapsed_s < gate.min_pod_uptime_s:
+        return f"a pod of {trial.under_way[0]} to be scheduled"
+    if trial.verdict.has_evidence:
+        _note_passed(coordinator, coordinator.records.require_host(name).role)
+        trial.is_due = False
+    return ""
+
+
+def _note_passed(coordinator: Coordinator, role: Role) -> None:
+    baseline = pods_gate.baseline(coordinator)
+    if baseline is not None:
+        pods_gate.BASELINE_TABLE.put(coordinator.records, replace(baseline, proven=(*baseline.proven, role)))
+
+
+async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) -> BatchTrial:
+    trial = coordinator.memory(BatchTrial)
+    async with trial.lock:
+        began = coordinator.monotonic()
+        if began < trial.next_poll:
+            return trial
+        gate = pods_gate.settings(coordinator)
+        baseline = pods_gate.baseline(coordinator) or WorkloadBaseline("")
+        hosts = _hosts_on_trial(coordinator, baseline, coordinator.records.require_host(name).role, gate)
+        if hosts:
+            await _judge(coordinator, trial, baseline, hosts, settings)
+        trial.is_due = bool(hosts)
+        now = coordinator.monotonic()
+        trial.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))
+    return trial
+
+
+def _hosts_on_trial(coordinator: Coordinator, baseline: WorkloadBaseline, role: Role, gate: GateSettings) -> list[str]:
+    is_turned_off = gate.min_pod_uptime_s == 0 or "pods" in gate.ignored
+    if is_turned_off or role in baseline.proven or not baseline.stable:
+        return []
+    hosts = filter(None, map(coordinator.records.host, baseline.changed))
+    return [host.name for host in hosts if host.role == role]
+
+
+async def _judge(
+    coordinator: Coordinator, trial: BatchTrial, baseline: WorkloadBaseline, hosts: list[str], settings: DrainSettings
+) -> None:
+    api = coordinator.kubernetes()
+    gate = pods_gate.settings(coordinator)
+    stakes = pods_gate.stakes(coordinator)
+    view = await reader.read_pods(api)
+    if trial.kept is None:
+        whole = await reader.with_placement(api, view)
+        unmovable = await asyncio.to_thread(lambda: batches.unmovable(Placement(whole), stakes.batch))
+        trial.kept = {}
+        for pod in unmovable:
+            trial.kept.setdefault(pod.node, set()).add(pod.uid)
+
+    baseline = health.without_failing(view, baseline, coordinator.clock())
+    moved = health.moved_pods(health.without_ignored(view, gate), baseline, hosts)
+    if settings.answered:  # the operator has seen the state of these workloads, and accepts that they are down
+        moved = [pod for pod in moved if str(pod.workload) not in settings.downtime]
+    view = await reader.with_owners(api, view, [pod.owner for pod in moved if health.can_change(pod.owner)])
+    uptimes = trial.uptimes.observe(moved, coordinator.monotonic())
+    trial.verdict = health.trial(view, baseline, moved, uptimes, gate)
+    trial.under_way = health.pods_under_way(view, baseline, stakes, set[str]().union(*trial.kept.values()))

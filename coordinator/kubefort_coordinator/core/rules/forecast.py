@@ -1,0 +1,280 @@
+"""Predict a rollout: apply the rules of batches, drains and gates to a copy of the cluster, host after host.
+
+The copy assumes that an evicted pod is replaced at once, and that nothing else changes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Literal, NamedTuple
+
+from kubefort.model.operation import DrainSettings, GateSettings
+from kubefort.model.text import format_names
+from msgspec import structs
+
+from kubefort_coordinator.core.clients.kubernetes.owners import Owner
+from kubefort_coordinator.core.rules import batches, drain, health
+from kubefort_coordinator.core.rules.drain import HoldReason, NodeDrain
+from kubefort_coordinator.core.rules.placement import BudgetName, Placement
+from kubefort_coordinator.core.rules.view import Pod, View
+
+AT_TIMEOUT = {"stop": "will stop", "delete": "will delete the pods", "ignore": "will leave the pods"}
+"""What a drain does at its timeout, by DrainSettings.on_timeout."""
+
+
+class HostGroup(NamedTuple):
+    """Hosts that can take each other's place, in their planned order.
+
+    Attributes:
+        largest_batch: The most hosts that are drained at once.
+        is_size_fixed: Otherwise, batches grow from one host.
+    """
+
+    hosts: Sequence[str]
+    largest_batch: int = 1
+    is_size_fixed: bool = True
+
+
+@dataclass(frozen=True)
+class PlannedDrains:
+    """The drains of an operation.
+
+    Attributes:
+        settings: As in NodeDrain.
+        gate: That of the rollout, or None if the hosts do not return to service.
+        ends_pods: As in NodeDrain.
+    """
+
+    groups: Sequence[HostGroup]
+    settings: DrainSettings
+    gate: GateSettings | None = None
+    ends_pods: bool = False
+
+
+class Prediction(NamedTuple):
+    """Something that the operator should know about a workload before the start.
+
+    Attributes:
+        kind: "downtime" needs consent, "stop" ends the operation, and "notice" does neither.
+        is_degraded: The workload lacks ready pods already.
+    """
+
+    kind: Literal["downtime", "stop", "notice"]
+    workload: Owner
+    message: str
+    is_degraded: bool = False
+
+
+def predict(view: View, plan: PlannedDrains, now: float) -> Iterator[list[Prediction]]:
+    """Yield the new predictions for each batch, so that the caller can stop early. `now` is Unix time.
+
+    The view needs everything that `reader.with_placement` adds. The consent in the settings has no effect.
+    """
+    rollout = _Rollout(view, plan, now)
+    known: set[tuple[str, Owner]] = set()
+    size = 1
+    for group in plan.groups:
+        remaining = list(group.hosts)
+        while remaining:
+            size = group.largest_batch if group.is_size_fixed else min(size, group.largest_batch)
+            batch = rollout.choose(remaining, size, is_size_fixed=group.is_size_fixed)
+            new = []
+            for prediction in rollout.change(batch):
+                if (prediction.kind, prediction.workload) not in known:
+                    known.add((prediction.kind, prediction.workload))
+                    new.append(prediction)
+            yield new
+            remaining = [host for host in remaining if host not in batch]
+            size = 1 if group.is_size_fixed else 2 * len(batch)
+
+
+class _Rollout:
+    """A rollout on a copy of the cluster. Where the real one would stop, this one makes a note and goes on."""
+
+    def __init__(self, view: View, plan: PlannedDrains, now: float) -> None:
+        self._before = view
+        self._plan = plan
+        self._now = now
+        self._placement = Placement(view)
+        self._settings = structs.replace(plan.settings, downtime=(), answered=True)
+        self._failing = _failing_controllers(view, now - (plan.gate or GateSettings()).timeout_s / 2)
+        self._exhausted = {(budget.namespace, budget.name) for budget in view.budgets if budget.spare <= 0}
+        self._unscheduled: list[Pod] = []
+        """The evicted pods whose replacements have no node yet."""
+        self._predictions: list[Prediction] = []
+
+    def choose(self, hosts: Sequence[str], size: int, *, is_size_fixed: bool) -> list[str]:
+        return batches.choose(self._placement, hosts, size, self._settings, is_size_fixed=is_size_fixed)
+
+    def change(self, batch: Sequence[str]) -> list[Prediction]:
+        """Drain the hosts of a batch, return them to service and pass the gate. Return what that predicts."""
+        self._predictions = []
+        before = self._placement.view_around(batch)
+        cordoned = set(self._placement.cordoned)
+        self._placement.cordoned.update(batch)
+        for host in batch:
+            self._drain(host)
+        self._note_unavailable(before, batch)
+        if self._plan.gate is not None:
+            self._placement.cordoned = cordoned
+            self._schedule_waiting_pods()
+            self._check_gate(before, batch, self._plan.gate)
+        return self._predictions
+
+    def _drain(self, host: str) -> None:
+        start = drain.begin(self._placement.view_around([host]), host)
+        refused: dict[str, BudgetName] = {}
+        elapsed_s = 0.0
+        # The pods that a drain refuses to evict are reported with their flags, so they leave here.
+        lenient = structs.replace(self._settings, delete_unmanaged_pods=True, delete_emptydir_data=True)
+        while True:
+            settings = structs.replace(lenient, downtime=self._settings.downtime)
+            if settings.on_timeout == "stop":  # the note has been made, so see what would come after the stop
+                settings = structs.replace(settings, on_timeout="delete")
+            current = NodeDrain(host, settings, start, self._plan.ends_pods, elapsed_s, refused=set(refused))
+            decision = drain.decide(self._placement.view_around([host]), current)
+            if self._remove(decision.remove, refused, despite_budgets=current.is_timed_out):
+                continue
+            last_pods = [hold.pod for hold in decision.holds if hold.reason is HoldReason.LAST_READY_POD]
+            is_patient = elapsed_s < settings.timeout_s / 2
+            held_by_budgets = {pod.workload for pod in decision.remove}
+            last_pods = [pod for pod in last_pods if pod.workload not in held_by_budgets]
+            if is_patient:
+                elapsed_s = settings.timeout_s / 2  # the waits that only spare downtime have ended
+            elif last_pods:
+                for pod in last_pods:
+                    self._ask(pod)
+            elif not current.is_timed_out:
+                for pod in decision.remove:
+                    self._note_budget(pod, refused[pod.uid])
+                elapsed_s = settings.timeout_s
+            else:
+                return
+
+    def _remove(self, pods: Sequence[Pod], refused: dict[str, BudgetName], *, despite_budgets: bool) -> bool:
+        """Evict pods as far as their budgets allow. Return whether a pod has left, or is newly refused."""
+        has_changed = False
+        for pod in pods:
+            budget = None if despite_budgets else self._refusing_budget(pod)
+            if budget is not None:
+                has_changed = has_changed or pod.uid not in refused
+                refused[pod.uid] = budget
+                continue
+            self._placement.remove(pod)
+            if pod.workload.kind != "Pod":
+                self._unscheduled.append(pod)
+                self._placement.add(self._pending_copy(pod))
+            has_changed = True
+        self._schedule_waiting_pods()
+        return has_changed
+
+    def _refusing_budget(self, pod: Pod) -> BudgetName | None:
+        if not pod.is_ready:  # the plan's dry run of its eviction knows more
+            return None
+        return next((budget for budget in self._placement.budgets_of(pod) if self._placement.spare(budget) == 0), None)
+
+    def _pending_copy(self, evicted: Pod) -> Pod:
+        return replace(self._placement.copy_of(evicted, None), uid=f"pending-{evicted.uid}")
+
+    def _schedule_waiting_pods(self) -> None:
+        """Give each replacement a node if there is one. One pod's node can make room for another by affinity."""
+        while True:
+            still_waiting = [evicted for evicted in self._unscheduled if not self._schedule(evicted)]
+            if len(still_waiting) == len(self._unscheduled):
+                return
+            self._unscheduled = still_waiting
+
+    def _schedule(self, evicted: Pod) -> bool:
+        node = self._placement.find_node(evicted)
+        if node is None or self._waits_for_earlier_pod(evicted):
+            return False
+        self._placement.remove(self._pending_copy(evicted))
+        becomes_ready = evicted.is_ready and evicted.owner not in self._failing
+        self._placement.add(replace(self._placement.copy_of(evicted, node), is_ready=becomes_ready))
+        return True
+
+    def _waits_for_earlier_pod(self, evicted: Pod) -> bool:
+        owner = self._before.owners.get(evicted.workload)
+        if owner is None or not owner.is_ordered:
+            return False
+        siblings = self._placement.pods_of(evicted.workload)
+        return any(not pod.is_ready and _ordinal(pod) < _ordinal(evicted) for pod in siblings)
+
+    def _ask(self, pod: Pod) -> None:
+        """Predict the downtime of a workload, and go on as if the operator had agreed."""
+        workload = pod.workload
+        is_degraded = not drain.is_fully_ready(self._before, workload)
+        message = f"{workload}, on {pod.node}"
+        if is_degraded:
+            ready = len(self._before.ready_pods_of(workload))
+            message += f" (only {ready} of {drain.wanted_pods(self._before, workload)} pods are ready now)"
+        self._predictions.append(Prediction("downtime", workload, message, is_degraded))
+        self._settings = structs.replace(self._settings, downtime=(*self._settings.downtime, str(workload)))
+
+    def _note_budget(self, pod: Pod, budget: BudgetName) -> None:
+        if budget in self._exhausted:  # the plan's dry run of the eviction reports that, in the API server's words
+            return
+        settings = self._plan.settings
+        message = (
+            f"the drain of {pod.node} {AT_TIMEOUT[settings.on_timeout]} after at most {settings.timeout_s:.0f} s: "
+            f"PodDisruptionBudget {'/'.join(budget)} will refuse the eviction of pod {pod.full_name} "
+            f"of {pod.workload}, because {self._why_not_replaced(pod)}"
+        )
+        self._predictions.append(
+            Prediction("stop" if settings.on_timeout == "stop" else "notice", pod.workload, message)
+        )
+
+    def _why_not_replaced(self, pod: Pod) -> str:
+        if pod.owner in self._failing:
+            return "its newest pod is not ready, so a replacement may not become ready either"
+        return "no other node can run the pods that are evicted before it"
+
+    def _note_unavailable(self, before: View, batch: Sequence[str]) -> None:
+        """Name the workloads that lose several pods at once, but not their last one."""
+        down = Counter(pod.workload for pod in self._unscheduled if pod.is_replica and pod.node in batch)
+        named = {prediction.workload for prediction in self._predictions}
+        for workload, count in down.items():
+            ready = sum(pod.is_ready for pod in self._placement.pods_of(workload))
+            if count > 1 and ready > 0 and workload not in named:
+                message = (
+                    f"only {ready} of {drain.wanted_pods(before, workload)} pods of {workload} will be ready after the "
+                    f"drain of {format_names(batch)}, because no other node can run the others"
+                )
+                self._predictions.append(Prediction("notice", workload, message))
+
+    def _check_gate(self, before: View, batch: Sequence[str], gate: GateSettings) -> None:
+        if "pods" in gate.ignored:
+            return
+        record = health.BatchStakes("", batch=tuple(batch), visited=tuple(batch))
+        record = health.take_stakes(before, record, self._now)
+        after = self._placement.view_of(stake.workload for stake in record.stakes)
+        for workload, what in health.missing(after, record, health.short_stakes(after, record, gate)).items():
+            pods = after.pods_of(workload)
+            why = "its newest pod is not ready now, so a replacement may not become ready either"
+            if all(pod.owner not in self._failing for pod in pods):
+                why = "a replacement cannot start on any node"
+            message = f"the health gate after {format_names(batch)} will stop the rollout, waiting for {what}: {why}"
+            self._predictions.append(Prediction("stop", workload, message))
+
+
+def _failing_controllers(view: View, started_before: float) -> set[Owner]:
+    """Return the controllers whose older pods are ready, but whose newest one has had its time and is not."""
+    deadline = datetime.fromtimestamp(started_before, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    failing = set()
+    for owner, pods in view.by_owner.items():
+        state = view.owners.get(owner)
+        if state is not None and state.updated > 0:  # its newest pod is of another revision than the replacements
+            continue
+        started = [pod for pod in pods if pod.node is not None and pod.is_replica]
+        newest_ready = max((pod.created for pod in started if pod.is_ready), default=None)
+        if newest_ready is not None and any(newest_ready < pod.created < deadline for pod in started):
+            failing.add(owner)
+    return failing
+
+
+def _ordinal(pod: Pod) -> int:
+    number = pod.name.rpartition("-")[2]
+    return int(number) if number.isdecimal() else 0

@@ -1,0 +1,430 @@
+"""Decide what the gate `pods` waits for. A rollout answers for the pods that it can have broken, and for no others.
+
+    missing      Controllers have as many ready pods again as before the batch.
+    restarting   No pod of a stable workload keeps restarting on a changed host.
+    trial        The pods that moved to the first changed host have run for a while.
+
+Each check has a function that names the owners whose state it needs, because reading all of them takes too long.
+Each returns texts that complete "waiting for ...".
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from kubefort.model.cluster import Role
+from kubefort.model.document import Document, encode
+from kubefort.model.operation import GateSettings
+from kubefort.model.rollout_defaults import MIN_POD_UPTIME_S
+from msgspec.structs import replace
+
+from kubefort_coordinator.core.clients.kubernetes.owners import OWN, Owner
+from kubefort_coordinator.core.rules.view import Pod, View
+from kubefort_coordinator.core.util.fan_out import in_turns
+
+MAX_STAKES_BYTES = 768 * 1024
+"""A record must be smaller than the largest request to etcd. This holds about 5,000 controllers."""
+MAX_WORKLOADS = 10_000
+MAX_BOOT_ENTRIES = 10_000
+REPEATED = 2
+"""The number of restarts from which a pod keeps restarting. A single one is often a race at its start."""
+LONG_RUN_S = 600.0
+"""A container that has run this long was not in a crash loop. The kubelet resets its back-off after the same time."""
+MAX_QUIET_S = 300.0
+
+Uptimes = Mapping[str, float]
+"""Pod UID -> the seconds for which the pod has been seen ready without a restart."""
+
+
+class Stake(Document, frozen=True, array_like=True):
+    """The ready pods of one controller before a batch.
+
+    Attributes:
+        ready: The number of all of them.
+        at_stake: The number of those that the rollout can affect.
+        displaced: The number of those on the batch's hosts; 0 once they have been replaced.
+        newest: When its newest pod was created. A later one is a replacement, so it is at stake too.
+        spec_hash: See `owners.spec_hash`; "" if changes do not matter or are unknown.
+    """
+
+    owner: Owner
+    workload: Owner
+    ready: int
+    at_stake: int
+    displaced: int
+    newest: str
+    keeps_running: bool
+    spec_hash: str = ""
+
+
+class BatchStakes(Document, frozen=True):
+    """What is at stake in a batch: the pods on its hosts and on those of earlier batches, and those in kube-system.
+
+    Attributes:
+        kind: The kind of the operation. A new attempt of that kind can continue the record.
+        visited: The hosts of all batches, including this one.
+        everywhere: All pods are at stake, because the batch is a control-plane host or has canaries.
+        is_rollback: The hosts that have not been visited may be what breaks pods.
+    """
+
+    kind: str
+    stakes: tuple[Stake, ...] = ()
+    batch: tuple[str, ...] = ()
+    visited: tuple[str, ...] = ()
+    everywhere: bool = False
+    is_rollback: bool = False
+
+
+class WorkloadBaseline(Document, frozen=True):
+    """The workloads when a rollout began, and what it has learned since. Owners appear as their `digest`.
+
+    Attributes:
+        kind: As in BatchStakes.
+        stable: Controller -> its `spec_hash`, for those whose pods were all ready and not restarting.
+        spread: The workloads that had pods on several nodes.
+        newest: When the newest pod was created.
+        changed: Changed host -> pod UID -> its restarts when the host had booted; None while it still boots.
+        proven: The roles of which a changed host has passed the trial.
+    """
+
+    kind: str
+    stable: dict[str, str] = {}
+    spread: tuple[str, ...] = ()
+    newest: str = ""
+    changed: dict[str, dict[str, int] | None] = {}
+    proven: tuple[Role, ...] = ()
+
+
+def digest(owner: Owner) -> str:
+    """Return a short name for an owner, so that a record can hold thousands."""
+    return hashlib.sha256("/".join(owner).encode(errors="replace")).hexdigest()[:16]
+
+
+def without_ignored(view: View, gate: GateSettings) -> View:
+    """Return the pods of a view, without the workloads that the operator skips."""
+    if not gate.ignored_workloads:
+        return view
+    workloads = {pod.workload for pod in view.pods}
+    ignored = {workload for workload in workloads if workload.matches(gate.ignored_workloads)}
+    return View([pod for pod in view.pods if pod.workload not in ignored], view.owners, view.unread)
+
+
+# Changes by a workload's owner
+
+
+def can_change(owner: Owner) -> bool:
+    """Return whether a user can change the pods that a controller creates. Those of a ReplicaSet or a Job never do."""
+    return owner.kind not in ("ReplicaSet", "Job", "Pod") and owner not in OWN
+
+
+def _spec_hash(view: View, owner: Owner) -> str:
+    state = view.owners.get(owner)
+    if state is None or not can_change(owner):
+        return ""
+    return state.spec_hash
+
+
+def _has_new_spec(view: View, owner: Owner, old_hash: str) -> bool:
+    state = view.owners.get(owner)
+    return state is not None and old_hash not in ("", state.spec_hash)
+
+
+def _is_changed_by_owner(view: View, baseline: WorkloadBaseline, owner: Owner) -> bool:
+    state = view.owners.get(owner)
+    if state is None or not can_change(owner):
+        return False
+    return state.updated > 0 or _has_new_spec(view, owner, baseline.stable[digest(owner)])
+
+
+# The baseline
+
+
+def _quiet_time(pod: Pod, at_least_s: float) -> float:
+    """Return how long a pod must run to show that its restarts have stopped: well beyond its last run."""
+    last_run_s = pod.last_run.seconds if pod.last_run else 0.0
+    return max(at_least_s, min(2 * last_run_s, MAX_QUIET_S))
+
+
+def is_crash_looping(pod: Pod, now: float) -> bool:
+    """Return whether a pod has restarted after a short run, and has not run much longer since. `now` is Unix time."""
+    if pod.last_run is None or pod.last_run.seconds >= LONG_RUN_S:
+        return False
+    return not pod.is_ready or now - pod.last_run.restarted_at < _quiet_time(pod, MIN_POD_UPTIME_S)
+
+
+def _is_stable(pods: Sequence[Pod], now: float) -> bool:
+    running = [pod for pod in pods if pod.node is not None]
+    return bool(running) and all(
+        pod.keeps_running and pod.is_ready and not is_crash_looping(pod, now) for pod in running
+    )
+
+
+def take_baseline(view: View, kind: str, now: float, *, is_repair: bool = False) -> WorkloadBaseline:
+    """Return the baseline. The view needs the owners that `can_change`.
+
+    For a repair no workload counts as stable, so that neither restarts nor the trial can hold it.
+    """
+    stable = []
+    if not is_repair:
+        stable = [owner for owner, pods in view.by_owner.items() if _is_stable(pods, now)]
+    workloads = dict.fromkeys(pod.workload for pod in view.pods if pod.is_replica)
+    spread = [workload for workload in workloads if len(_nodes_of(view, workload)) > 1]
+    return WorkloadBaseline(
+        kind,
+        stable={digest(owner): _spec_hash(view, owner) for owner in _fair_share(stable)},
+        spread=tuple(map(digest, _fair_share(spread))),
+        newest=max((pod.created for pod in view.pods), default=""),
+    )
+
+
+def _fair_share(owners: Iterable[Owner]) -> list[Owner]:
+    return in_turns(owners, lambda owner: owner.namespace)[:MAX_WORKLOADS]
+
+
+def _nodes_of(view: View, workload: Owner) -> set[str]:
+    return {pod.node for pod in view.pods_of(workload) if pod.node is not None}
+
+
+def without_failing(view: View, baseline: WorkloadBaseline, now: float) -> WorkloadBaseline:
+    """Return the baseline without the workloads that crash by themselves: in an old pod, on an unchanged host."""
+    failing = set()
+    for pod in view.pods:
+        is_untouched = pod.created <= baseline.newest and pod.node not in baseline.changed
+        if is_untouched and is_crash_looping(pod, now):
+            failing.add(digest(pod.owner))
+    return replace(baseline, stable={key: value for key, value in baseline.stable.items() if key not in failing})
+
+
+def after_boot(view: View, baseline: WorkloadBaseline) -> WorkloadBaseline:
+    """Return the baseline with the restarts so far on the hosts that were booting. Those are no evidence."""
+    changed: dict[str, dict[str, int] | None] = {}
+    entries = 0
+    for host, restarts in reversed(baseline.changed.items()):  # if not all hosts fit, the latest are kept
+        if restarts is None:
+            pods = (pod for pod in view.pods_on(host) if digest(pod.owner) in baseline.stable)
+            restarts = {pod.uid: pod.restarts for pod in pods if pod.restarts > 0}
+        entries += 1 + len(restarts)
+        if entries > MAX_BOOT_ENTRIES:
+            break
+        changed[host] = restarts
+    return replace(baseline, changed=dict(reversed(changed.items())))
+
+
+# Missing pods
+
+
+def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
+    """Return the record with what is at stake. The view needs the owners that `can_change`."""
+    visited = set(record.visited)
+    stakes = []
+    for owner, pods in view.by_owner.items():
+        newest = max(pod.created for pod in pods)
+        ready = [pod for pod in pods if pod.is_ready and not is_crash_looping(pod, now)]
+        at_stake = sum(_is_at_stake(pod, record, visited, newest) for pod in ready)
+        displaced = sum(pod.node in record.batch for pod in ready)
+        keeps_running = pods[0].keeps_running
+        if displaced > 0 or (at_stake > 0 and keeps_running):
+            spec_hash = _spec_hash(view, owner)
+            stakes.append(
+                Stake(owner, pods[0].workload, len(ready), at_stake, displaced, newest, keeps_running, spec_hash)
+            )
+    return replace(record, stakes=tuple(_that_fit(stakes)))
+
+
+def _that_fit(stakes: Iterable[Stake]) -> Iterator[Stake]:
+    """Yield as many stakes as a record holds: those with displaced pods first, and from each namespace in turn."""
+    ordered = in_turns(stakes, lambda stake: stake.owner.namespace)
+    ordered.sort(key=lambda stake: stake.displaced == 0)
+    size = 0
+    for stake in ordered:
+        size += len(encode(stake)) + 1
+        if size > MAX_STAKES_BYTES:
+            return
+        yield stake
+
+
+def _is_at_stake(pod: Pod, record: BatchStakes, visited: Collection[str], newest: str) -> bool:
+    if record.everywhere or pod.namespace == "kube-system":
+        return True
+    return pod.node in visited or pod.created > newest
+
+
+def after_recovery(view: View, record: BatchStakes) -> BatchStakes:
+    """Return the record for the time after the displaced pods have been replaced, such as a soak."""
+    stakes = []
+    for stake in record.stakes:
+        if stake.displaced > 0:
+            ready = (pod.created for pod in view.by_owner.get(stake.owner, ()) if pod.is_ready)
+            stake = replace(stake, displaced=0, newest=max(ready, default=stake.newest))
+        stakes.append(stake)
+    return replace(record, stakes=tuple(stakes))
+
+
+def _working_pods(view: View, record: BatchStakes, stake: Stake) -> list[Pod]:
+    """Return the ready pods of a controller. In a rollback, also return those that only the rollback can repair."""
+    working = []
+    for pod in view.by_owner.get(stake.owner, ()):
+        is_excused = (
+            record.is_rollback and pod.node is not None and (pod.restarts > 0 or pod.node not in record.visited)
+        )
+        if pod.is_ready or is_excused:
+            working.append(pod)
+    return working
+
+
+def short_stakes(view: View, record: BatchStakes, gate: GateSettings) -> list[Stake]:
+    """Return the stakes that have lost pods for which the rollout may have to account. `missing` needs their owners."""
+    visited = set(record.visited)
+    short = []
+    for stake in record.stakes:
+        working = _working_pods(view, record, stake)
+        if len(working) >= stake.ready or stake.workload.matches(gate.ignored_workloads):
+            continue
+        if sum(_is_at_stake(pod, record, visited, stake.newest) for pod in working) >= stake.at_stake:
+            continue
+        # Unless the rollout has removed pods, only one that stops working counts. Its owner may delete and add others.
+        old_pods = (pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest)
+        has_failed_pod = any(not pod.is_ready for pod in old_pods)
+        if stake.displaced > 0 or has_failed_pod or stake.owner in OWN:
+            short.append(stake)
+    return short
+
+
+def missing(view: View, record: BatchStakes, short: Iterable[Stake]) -> dict[Owner, str]:
+    """Return workload -> what to wait for, for each of the `short_stakes` whose owner still wants the pods."""
+    waits = {}
+    for stake in short:
+        if stake.owner in view.unread:
+            waits[stake.workload] = f"{stake.owner} to be readable ({view.unread[stake.owner]})"
+            continue
+        if _has_new_spec(view, stake.owner, stake.spec_hash):
+            continue
+        expected = min(stake.ready, _wanted_pods(view, stake))
+        ready = len(_working_pods(view, record, stake))
+        if ready < expected:
+            waits[stake.workload] = f"the pods of {stake.workload} to be ready again ({ready} of {expected} ready)"
+    return waits
+
+
+def _wanted_pods(view: View, stake: Stake) -> int:
+    """Return how many pods a controller wants, apart from those that a user's rolling update has replaced."""
+    state = view.owners.get(stake.owner)
+    existing = len(view.by_owner.get(stake.owner, ()))
+    if state is None:
+        return existing
+    if state.wanted is None:  # a custom kind may have had no time to replace the displaced pods
+        return existing + stake.displaced if stake.keeps_running else existing
+    if stake.owner in OWN:
+        return state.wanted
+    return state.wanted - state.updated
+
+
+# Repeated restarts
+
+
+def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str]) -> list[Pod]:
+    """Return the pods of stable workloads that have restarted repeatedly on a changed host, since that host booted.
+
+    The hosts of the next `batch` are left out, because changing them again may be the repair.
+    """
+    pods = []
+    for host, restarts_at_boot in baseline.changed.items():
+        if restarts_at_boot is None or host in batch:
+            continue
+        for pod in view.pods_on(host):
+            restarts = pod.restarts - restarts_at_boot.get(pod.uid, 0)
+            if restarts >= REPEATED and not pod.is_terminating and digest(pod.owner) in baseline.stable:
+                pods.append(pod)
+    return pods
+
+
+def restarting(
+    view: View, baseline: WorkloadBaseline, restarted: Iterable[Pod], uptimes: Uptimes, gate: GateSettings
+) -> dict[Owner, str]:
+    """Return workload -> what to wait for, for the `restarted_pods` that have not stopped. It needs their owners."""
+    waits = {}
+    for pod in restarted:
+        quiet_s = min(_quiet_time(pod, gate.min_pod_uptime_s), gate.timeout_s / 2)
+        has_stopped = pod.is_ready and uptimes.get(pod.uid, 0.0) >= quiet_s
+        if not has_stopped and not _is_changed_by_owner(view, baseline, pod.owner):
+            waits[pod.workload] = f"pod {pod.name} of {pod.workload} to stop restarting on {pod.node}"
+    return waits
+
+
+# The trial of the first changed host
+
+
+class Trial(NamedTuple):
+    """`waits` maps workloads to what they have yet to show. `has_evidence` is False if no pod has been on trial."""
+
+    waits: dict[Owner, str]
+    has_evidence: bool
+
+
+def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> list[Pod]:
+    """Return the pods of stable workloads that have started on these changed hosts during the rollout."""
+    pods = (pod for host in hosts for pod in view.pods_on(host) if pod.is_replica and not pod.is_terminating)
+    new_pods = (pod for pod in pods if pod.created >= baseline.newest)  # the timestamps have whole seconds
+    return [pod for pod in new_pods if pod.workload not in OWN and digest(pod.owner) in baseline.stable]
+
+
+def trial(view: View, baseline: WorkloadBaseline, moved: Iterable[Pod], uptimes: Uptimes, gate: GateSettings) -> Trial:
+    """Return whether the `moved_pods` have run for long enough. It needs their owners.
+
+    One pod of each controller is enough, so that a workload that keeps scaling up cannot prolong the trial.
+    """
+    evidence = [pod for pod in moved if not _is_changed_by_owner(view, baseline, pod.owner)]
+    passed = {pod.owner for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s}
+    waits = {}
+    for pod in sorted(evidence, key=lambda pod: (pod.is_ready, -pod.restarts)):  # the likeliest culprit first
+        if pod.owner in passed or pod.workload in waits:
+            continue
+        what = f"pod {pod.name} of {pod.workload} to stay ready on {pod.node} for {gate.min_pod_uptime_s:.0f} s"
+        if pod.restarts > 0:
+            what += f" (restarts: {pod.restarts})"
+        waits[pod.workload] = what
+    return Trial(waits, has_evidence=bool(evidence))
+
+
+def pods_under_way(view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]) -> list[Owner]:
+    """Return the stable workloads with a pod that has yet to get from the batch to the scheduler.
+
+    Such a pod may land on a changed host, so the trial cannot end without it. `kept` has the UIDs of pods that stay.
+    """
+    workloads = []
+    for stake in record.stakes:
+        if stake.displaced == 0 or stake.owner in OWN or digest(stake.owner) not in baseline.stable:
+            continue
+        settled = 0
+        for pod in view.by_owner.get(stake.owner, ()):
+            must_leave = pod.node in record.batch and pod.created <= stake.newest and pod.uid not in kept
+            is_scheduled = pod.node is not None or pod.unschedulable is not None
+            if pod.stays or (is_scheduled and not must_leave):
+                settled += 1
+        is_replaced = stake.owner.kind != "Pod" and not stake.owner.is_daemon_set
+        if is_replaced and settled < stake.ready:
+            workloads.append(stake.workload)
+    return workloads
+
+
+# The end
+
+
+def concentrated(view: View, baseline: WorkloadBaseline) -> list[str]:
+    """Return a line for each workload that was on several nodes and is now on one, with a command that spreads it."""
+    spread = set(baseline.spread)
+    lines = []
+    for workload in dict.fromkeys(pod.workload for pod in view.pods if pod.is_replica):
+        pods = [pod for pod in view.pods_of(workload) if pod.node is not None]
+        if len(pods) < 2 or len(_nodes_of(view, workload)) > 1 or digest(workload) not in spread:
+            continue
+        if workload.has_replicas and workload.kind in ("Deployment", "StatefulSet"):
+            action = ["rollout", "restart", f"{workload.kind.lower()}/{workload.name}"]
+        else:
+            action = ["delete", "pod", pods[-1].name]
+        command = shlex.join(["kubectl", "-n", workload.namespace, *action])
+        lines.append(f"all pods of {workload} are now on {pods[0].node}; to spread them, run `{command}`")
+    return lines
