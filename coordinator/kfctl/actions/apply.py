@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import json
@@ -19,7 +18,7 @@ from kubefort.model.operation import ApplyArguments, Plan, etcd_questions
 from msgspec.structs import replace
 
 from kfctl.actions import bundles, upgrade_target
-from kfctl.actions.operation import ask_once, follow_queue
+from kfctl.actions.operation import ask_once, assume_yes, follow_queue, try_dry_run
 from kfctl.actions.upgrade_target import Target
 from kfctl.api.client import Client, call
 from kfctl.cli.options import Output, confirm
@@ -90,9 +89,11 @@ def apply(
     if shown:
         of_etcd = etcd_questions(shown.etcd_steps)
         topics = {"removals": shown.removals, "steps of etcd": of_etcd, "losses": lost}
-        what = "" if flags.yes else " and ".join(name for name, some in topics.items() if some)
-        _announce(shown, output, with_losses=not what)
-        if what:
+        what = " and ".join(name for name, some in topics.items() if some)
+        _announce(shown, output)
+        if flags.yes:
+            flags = assume_yes(flags, lost)
+        elif what:
             for part in (*_omissions(shown), *of_etcd) if output == "json" else ():
                 _to_stderr(part)
             question = f"Apply {file}, with the {what} that are listed above?"
@@ -126,10 +127,8 @@ def apply(
 
 
 async def preview(client: Client, file: Path, flags: ApplyArguments = NO_FLAGS) -> Plan | None:
-    """Return the plan, or None if it is refused. The request itself is then refused too, unless it is running."""
-    with contextlib.suppress(Refused):
-        return await send(client, file, dry_run=True, flags=flags)
-    return None
+    """Return the plan, or None if `try_dry_run` has none."""
+    return await try_dry_run(send(client, file, dry_run=True, flags=flags), yes=flags.yes)
 
 
 async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArguments = NO_FLAGS) -> Plan:
@@ -167,9 +166,10 @@ async def _upgrade(
     return dataclasses.replace(target, cluster=wanted)
 
 
-def _announce(plan: Plan, output: Output, *, with_losses: bool) -> None:
+def _announce(plan: Plan, output: Output) -> None:
+    """Print the plan. The text leaves out the losses, which follow on standard error."""
     values = {"type": "plan", **_values(plan)}
-    click.echo(json.dumps(with_defaults(values)) if output == "json" else f"{_page(plan, with_losses=with_losses)}\n")
+    click.echo(json.dumps(with_defaults(values)) if output == "json" else f"{_page(plan, with_losses=False)}\n")
 
 
 def _values(plan: Plan) -> dict[str, object]:

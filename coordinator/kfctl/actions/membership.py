@@ -10,7 +10,7 @@ from kubefort.model.fleet import HostQuery
 from kubefort.model.operation import NodeArguments, Plan, ResetArguments
 
 from kfctl.actions.init import join_command
-from kfctl.actions.operation import ask_once, perform, preview
+from kfctl.actions.operation import ask_once, assume_yes, perform, preview
 from kfctl.api.client import Client, connect
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, this_host
@@ -22,8 +22,11 @@ from kfctl.output.progress import follow, raise_unless_succeeded, reporter
 async def drain(config: Path, arguments: NodeArguments, timeout: float, output: Output, *, yes: bool) -> None:
     """Drain a node. Unless `yes` is set, ask first if there is something to lose."""
     async with connect(config) as client:
-        plan = Plan() if yes else await preview(client, "drain", arguments)
-    if lost := losses.of(plan.operations):
+        plan = await preview(client, "drain", arguments, yes=yes)
+    lost = losses.of(plan.operations)
+    if yes:
+        arguments = assume_yes(arguments, lost)
+    elif lost:
         arguments = ask_once(arguments, f"Drain {arguments.host}?", lost)
     await perform(config, "drain", arguments, timeout, False, output, shown=plan.warnings)
 
@@ -40,10 +43,16 @@ def _question(arguments: ResetArguments) -> str:
 async def remove(config: Path, arguments: ResetArguments, timeout: float, output: Output, *, yes: bool) -> None:
     """Remove or replace a host. Unless `yes` is set, ask first."""
     plan = Plan()
-    if not yes:
+    # With --yes, only a drain needs a plan. A host that is not trusted must lose its access without waiting for one.
+    if not yes or arguments.drain is not None:
         async with connect(config) as client:
-            plan = await preview(client, "reset", arguments)
-        arguments = ask_once(arguments, _question(arguments), losses.of(plan.operations))
+            plan = await preview(client, "reset", arguments, yes=yes)
+    lost = losses.of(plan.operations)
+    if yes:
+        arguments = assume_yes(arguments, lost)
+    else:
+        question = _question(arguments)
+        arguments = ask_once(arguments, question, lost)
     if arguments.successor:
         await _replace(config, arguments, timeout, output)
         return

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 
 import click
-from kubefort.errors import Refused
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.document import Document
 from kubefort.model.fleet import NO_HOSTS
 from kubefort.model.operation import D, Loss, OperationState, Plan, with_confirmation
@@ -88,7 +87,8 @@ async def perform(
             if ask is not None:
                 drains = kind == "reboot"  # the other commands that drain use `ask_once`
                 ask(losses.question(f"{operation.title}?", operation.losses, drains=drains))
-                arguments = with_confirmation(arguments, lost=operation.losses) if drains else arguments
+                if drains:
+                    arguments = with_confirmation(arguments, operation.losses, answered=True)
                 confirmed, operation = operation, await client.start(kind, arguments)
                 for warning in operation.warnings:
                     if warning not in confirmed.warnings:  # for example, a host failed during the prompt
@@ -98,20 +98,49 @@ async def perform(
             print_dry_run(operation, output)
 
 
-async def preview(client: Client, kind: str, arguments: Document) -> Plan:
-    """Return the result of a dry run, and print its warnings. The plan is empty if the dry run is refused."""
-    with contextlib.suppress(Refused):  # the request itself is refused too, unless it follows or resumes an operation
+async def try_dry_run(dry_run: Awaitable[Plan], *, yes: bool) -> Plan | None:
+    """Return the plan of a dry run, or None if it is refused. With `yes`, also return None if it fails.
+
+    Without a plan, the request consents to no downtime.
+    """
+    try:
+        return await dry_run
+    except Refused:  # the request itself is refused too, unless it follows or resumes an operation
+        return None
+    except KubefortError as error:
+        if not yes:
+            raise
+        if not isinstance(error, InvalidInput):  # the request itself reports that
+            click.echo(f"Warning: cannot list what the operation will lose: {error.message}.", err=True)
+        return None
+
+
+async def preview(client: Client, kind: str, arguments: Document, *, yes: bool) -> Plan:
+    """Return the result of a dry run, and print its warnings. The plan is empty if `try_dry_run` has none."""
+
+    async def dry_run() -> Plan:
         operation = await client.start(kind, arguments, True)
-        for warning in operation.warnings:
-            click.echo(f"Warning: {warning}.", err=True)
         return Plan((operation,), warnings=operation.warnings)
-    return Plan()
+
+    plan = await try_dry_run(dry_run(), yes=yes) or Plan()
+    for warning in plan.warnings:
+        click.echo(f"Warning: {warning}.", err=True)
+    return plan
 
 
 def ask_once(arguments: D, question: str, lost: Sequence[Loss]) -> D:
     """List the losses and ask. Return the request with its drains confirmed. Raises Refused if the answer is no."""
     confirm(losses.question(question, lost, drains=getattr(arguments, "drain", None) is not None))
-    return with_confirmation(arguments, lost=lost)
+    return with_confirmation(arguments, lost, answered=True)
+
+
+def assume_yes(arguments: D, lost: Sequence[Loss]) -> D:
+    """List the losses without asking. Return the request with its drains confirmed as far as --yes covers them."""
+    for section in losses.sections(lost):
+        click.echo(section, err=True)
+    if warning := losses.not_covered_by_yes(lost):
+        click.echo(warning, err=True)
+    return with_confirmation(arguments, lost, answered=False)
 
 
 def print_dry_run(operation: OperationState, output: Output) -> None:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import click
 from kubefort.model.fleet import NO_HOSTS, HostQuery
 from kubefort.model.reboot import RebootArguments
 
-from kfctl.actions.operation import perform
+from kfctl.actions.operation import assume_yes, perform, preview
 from kfctl.api.client import connect
-from kfctl.cli.options import Output
+from kfctl.cli.options import Output, confirm
 from kfctl.local import this_host
+from kfctl.output import losses
 
 
 async def reboot(
@@ -21,7 +21,8 @@ async def reboot(
     timeout: float,
     dry_run: bool,
     output: Output,
-    ask: Callable[[str], None] | None,
+    *,
+    yes: bool,
 ) -> None:
     """Start the reboot and follow it. Say how to follow it afterwards if this host is among those that reboot."""
     own = this_host.machine_id()
@@ -39,4 +40,10 @@ async def reboot(
                 "run `kfctl operation watch` afterwards to follow it, or `kfctl operation list` to see its result.",
                 err=True,
             )
-    await perform(config, "reboot", arguments, timeout, dry_run, output, ask)
+    if dry_run or not yes:
+        await perform(config, "reboot", arguments, timeout, dry_run, output, confirm)
+        return
+    async with connect(config) as client:
+        plan = await preview(client, "reboot", arguments, yes=True)
+    arguments = assume_yes(arguments, losses.of(plan.operations))
+    await perform(config, "reboot", arguments, timeout, False, output, shown=plan.warnings)

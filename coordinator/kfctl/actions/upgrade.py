@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import click
 import msgspec
@@ -26,7 +26,6 @@ from kubefort.model.operation import (
     UpgradeArguments,
     UpgradePlanArguments,
     etcd_questions,
-    with_confirmation,
 )
 from kubefort.model.overview import HostOverview, Overview
 from kubefort.model.text import printable_lines
@@ -35,7 +34,7 @@ from msgspec.structs import replace
 
 from kfctl.actions.bundles import add as add_bundle
 from kfctl.actions.bundles import require_download_allowed, use_proxy_of
-from kfctl.actions.operation import ask_once, follow_queue, perform, preview
+from kfctl.actions.operation import ask_once, assume_yes, follow_queue, perform, preview, try_dry_run
 from kfctl.actions.upgrade_target import Target, choose, missing_etcd, newer_releases
 from kfctl.api.client import Client, connect
 from kfctl.bundle.patches import Patches
@@ -44,6 +43,8 @@ from kfctl.cli.source_options import Sources
 from kfctl.output import losses
 from kfctl.output.formatting import clock, columns, duration, echo_json, elapsed
 from kfctl.output.progress import reporter
+
+U = TypeVar("U", bound=UpgradeArguments)
 
 KINDS = ("upgrade", "upgrade-component")
 MAX_ROWS = 100
@@ -91,17 +92,25 @@ async def _may_change_etcd(client: Client, request: UpgradeArguments, *, multi_m
 
 
 async def _start(
-    client: Client, request: UpgradeArguments, *, multi_minor: bool = False, dry_run: bool = False, yes: bool = False
+    client: Client,
+    request: UpgradeArguments,
+    *,
+    multi_minor: bool = False,
+    dry_run: bool = False,
+    yes: bool = False,
+    repeat_warnings: bool = False,
 ) -> Plan:
     """Request the upgrade, and return its operations. The first has the warnings about all of them.
 
-    Unless `yes` is set, ask once about the steps of etcd and the losses. Raises Refused if the answer is no.
+    Ask once about the steps of etcd and the losses, or with `yes` only print them. Raises Refused if the answer is no.
+    The result leaves out the warnings that were printed on standard error, unless `repeat_warnings` is set.
     """
     needs_plan = await _may_change_etcd(client, request, multi_minor=multi_minor) or multi_minor
     is_admin = not (await client.overview(NO_HOSTS)).redacted
 
     async def send(request: UpgradeArguments, dry_run: bool, confirmed: tuple[str, ...] = ()) -> Plan:
-        request = request if is_admin else with_confirmation(request, False)
+        if not is_admin:
+            request = _keeping_data(request)
         if not needs_plan:
             return Plan((await client.start("upgrade", request, dry_run),))
         planned = UpgradePlanArguments(**msgspec.structs.asdict(request), confirmed=confirmed, yes=yes)
@@ -110,26 +119,28 @@ async def _start(
         warnings = (*(warning for each in plan.operations for warning in each.warnings), *plan.warnings)
         return replace(plan, operations=(replace(first, warnings=tuple(dict.fromkeys(warnings))), *later))
 
-    if dry_run or (yes and is_admin and not request.rollback):
+    if dry_run:
         return await send(request, dry_run)
-    shown = Plan()
-    with contextlib.suppress(Refused):  # the request itself is refused too, unless it is running already
-        shown = await send(request, True)
+    shown = await try_dry_run(send(request, True), yes=yes) or Plan()
     warnings = shown.operations[0].warnings if shown.operations else ()
-    lost, of_etcd = _confirmable(shown, is_admin=is_admin), etcd_questions(shown.etcd_steps)
-    if asks := bool(of_etcd or lost) and not yes:
+    lost = _confirmable(shown, is_admin=is_admin)
+    of_etcd = etcd_questions(shown.etcd_steps)
+    prints_plan = yes or bool(of_etcd or lost)
+    if prints_plan:
         for warning in warnings:
             _note(f"Warning: {warning}.")
+    if yes:
+        request = assume_yes(request, lost)
+    elif of_etcd or lost:
         if of_etcd:
             _note(_etcd_section(shown.etcd_steps))
         what = f"{'Roll back' if request.rollback else 'Upgrade'} to {request.version}"
         request = ask_once(request, f"{what}, with these steps of etcd?" if of_etcd else f"{what}?", lost)
-    for section in losses.sections(lost) if yes else ():
-        _note(section)
-    plan = await send(request, False, of_etcd)
+    plan = await send(request, False, () if yes else of_etcd)
     first, *later = plan.operations
     new = tuple(each for each in first.warnings if each not in warnings)
-    return replace(plan, operations=(replace(first, warnings=new if asks else (*warnings, *new)), *later))
+    unreported = new if prints_plan and not repeat_warnings else warnings + new
+    return replace(plan, operations=(replace(first, warnings=unreported), *later))
 
 
 def _confirmable(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
@@ -138,16 +149,24 @@ def _confirmable(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
     An upgrade also drains the trusted hosts, whose data only an admin may delete.
     """
     lost = losses.of(plan.operations)
-    if is_admin or all(each.kind == "data" for each in lost):  # not from a drain
+    if is_admin:
         return lost
-    for section in losses.sections(lost):
+    # A drain causes no loss of the kind "data", and "downtime" deletes nothing.
+    confirmable = tuple(loss for loss in lost if loss.kind in ("data", "downtime"))
+    others = [loss for loss in lost if loss not in confirmable]
+    for section in losses.sections(others):
         _note(section)
-    if any(each.kind not in ("unchecked", "data") for each in lost):
+    if any(loss.kind != "unchecked" for loss in others):
         raise Refused(
             "cannot start the upgrade: you need the role admin to confirm these losses",
             "nothing was changed; ask an admin to run the command",
         )
-    return tuple(each for each in lost if each.kind == "data")
+    return confirmable
+
+
+def _keeping_data(request: U) -> U:
+    """Return the request without the consent to delete emptyDir data, which needs the role admin in an upgrade."""
+    return replace(request, drain=replace(request.drain, confirmed=False))
 
 
 def _etcd_section(steps: Sequence[EtcdStep]) -> str:
@@ -362,11 +381,17 @@ async def apply_component(
     plan = Plan()
     async with connect(config) as client:
         is_admin = not (await client.overview(NO_HOSTS)).redacted
-        request = request if is_admin else with_confirmation(request, False)
-        if request.component != "etcd" and not dry_run and not (yes and is_admin):
-            plan = await preview(client, "upgrade-component", request)
-    if lost := _confirmable(plan, is_admin=is_admin):
+        if not is_admin:
+            request = _keeping_data(request)
+        if request.component != "etcd" and not dry_run:
+            plan = await preview(client, "upgrade-component", request, yes=yes)
+    lost = _confirmable(plan, is_admin=is_admin)
+    if yes:
+        request = assume_yes(request, lost)
+    elif lost:
         request = ask_once(request, f"{plan.operations[0].title}?", lost)
+    if not is_admin:  # again, because a confirmation includes emptyDir data
+        request = _keeping_data(request)
     ask = confirm if request.component == "etcd" and not yes else None
     await perform(config, "upgrade-component", request, timeout, dry_run, output, ask, plan.warnings)
 
@@ -398,7 +423,8 @@ async def _start_and_follow(
     multi_minor: bool = False,
     yes: bool = False,
 ) -> None:
-    plan = await _start(client, request, multi_minor=multi_minor, yes=yes)
+    # A script reads the warnings from the JSON stream.
+    plan = await _start(client, request, multi_minor=multi_minor, yes=yes, repeat_warnings=output == "json")
     (first, *later), report = plan.operations, reporter(output)
     for step in plan.etcd_steps:
         report.note(str(step))

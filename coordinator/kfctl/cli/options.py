@@ -25,13 +25,18 @@ else:
 
 
 class Duration(Parameter):
-    """A positive duration such as 90s, 30m, 1h30m or 2d, converted to seconds."""
+    """A positive duration such as 90s, 30m, 1h30m or 2d, converted to seconds. With `allow_zero`, it may also be 0."""
 
     name = "duration"
+
+    def __init__(self, *, allow_zero: bool = False) -> None:
+        self._allow_zero = allow_zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, float):
             return value
+        if self._allow_zero and re.fullmatch("0[smhd]?", str(value)):
+            return 0.0
         if not re.fullmatch(r"(\d{1,9}[smhd])+", str(value)) or not re.search("[1-9]", str(value)):
             self.fail(f'"{value}" is not a valid duration; use a value such as 90s, 30m, 24h or 7d', param, ctx)
         return sum(int(number) * _UNITS[unit] for number, unit in re.findall(r"(\d+)([smhd])", str(value)))

@@ -15,16 +15,18 @@ from typing import Any, get_args
 import click
 from kubefort.model import rollout_defaults as defaults
 
-from kfctl.cli.options import DURATION, Names
+from kfctl.cli.options import DURATION, Duration, Names
 
 Command = Callable[..., Any]
 
 
-def duration_option(name: str, default_s: float, help: str) -> Callable[[Command], Command]:
+def duration_option(
+    name: str, default_s: float, help: str, *, allow_zero: bool = False
+) -> Callable[[Command], Command]:
     """Return an option for a duration whose default is given in seconds."""
     unit, size = next(each for each in (("h", 3600), ("m", 60), ("s", 1)) if default_s % each[1] == 0)
     default = f"{default_s / size:.0f}{unit}"
-    return click.option(name, type=DURATION, default=default, show_default=True, help=help)
+    return click.option(name, type=Duration(allow_zero=allow_zero), default=default, show_default=True, help=help)
 
 
 ignore_workloads_option = click.option(
@@ -32,8 +34,8 @@ ignore_workloads_option = click.option(
     type=Names(),
     default="",
     metavar="NAMESPACE[/NAME],...",
-    help="Workloads whose pods the rollout does not wait for. Their PodDisruptionBudgets still apply. Accepts patterns "
-    "such as 'ci-*'.",
+    help="Workloads whose pods the operation does not wait for. This also allows a drain to evict their last ready "
+    "pod. Their PodDisruptionBudgets still apply. Accepts patterns such as 'ci-*'.",
 )
 
 
@@ -78,6 +80,12 @@ def rollout_options(function: Command) -> Command:
         "--min-healthy-time",
         defaults.MIN_HEALTHY_S,
         "How long the cluster must stay healthy before the next host starts.",
+    )
+    @duration_option(
+        "--min-pod-uptime",
+        defaults.MIN_POD_UPTIME_S,
+        "How long the pods that moved to the first worker must run before the second worker changes. 0 turns this off.",
+        allow_zero=True,
     )
     @duration_option(
         "--gate-timeout",
@@ -127,6 +135,7 @@ def rollout_options(function: Command) -> Command:
                 command=command,
                 script=_script(command[0]) if command else "",
                 ignored_workloads=take("ignore_workloads"),
+                min_pod_uptime_s=take("min_pod_uptime"),
             ),
             skip_unreachable=take("on_unreachable") == "skip",
         )
@@ -174,7 +183,8 @@ def drain_options(function: Command) -> Command:
         default=defaults.ON_DRAIN_TIMEOUT,
         show_default=True,
         help="What to do if pods remain after --drain-timeout: stop the operation, delete the pods despite "
-        "their PodDisruptionBudgets, or ignore them and continue.",
+        "their PodDisruptionBudgets, or ignore them and continue. This does not cover the last ready pod of a "
+        "workload; see --ignore-workloads.",
     )
     @click.option(
         "--delete-emptydir-data",
@@ -195,11 +205,29 @@ def drain_options(function: Command) -> Command:
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
         from kubefort.model.operation import DrainSettings
+
+        drain = DrainSettings(
+            timeout_s=values.pop("drain_timeout"),
+            on_timeout=values.pop("on_drain_timeout"),
+            delete_emptydir_data=values.pop("delete_emptydir_data"),
+            delete_unmanaged_pods=values.pop("delete_unmanaged_pods"),
+            ignore_admission_errors=values.pop("ignore_admission_errors"),
+            confirmed=values.get("yes", False),
+        )
+        return function(*args, drain=drain, **values)
+
+    return wrapper
+
+
+def node_drain_options(function: Command) -> Command:
+    """Add `drain_options` and --ignore-workloads to a command that drains one node, outside a rollout."""
+
+    @drain_options
+    @ignore_workloads_option
+    @functools.wraps(function)
+    def wrapper(*args: Any, drain: Any, ignore_workloads: tuple[str, ...], **values: Any) -> Any:
         from msgspec.structs import replace
 
-        names = ("drain_timeout", "on_drain_timeout", "delete_emptydir_data", "delete_unmanaged_pods")
-        drain = DrainSettings(*map(values.pop, (*names, "ignore_admission_errors")))
-        yes = values.get("yes", False)
-        return function(*args, drain=replace(drain, confirmed=yes, allow_downtime=yes), **values)
+        return function(*args, drain=replace(drain, ignored_workloads=ignore_workloads), **values)
 
     return wrapper

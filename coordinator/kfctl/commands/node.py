@@ -25,7 +25,7 @@ from kfctl.cli.options import (
     output_option,
     run,
 )
-from kfctl.cli.rollout_options import drain_options
+from kfctl.cli.rollout_options import node_drain_options
 from kfctl.commands.restart import reboot
 
 
@@ -71,7 +71,7 @@ def uncordon(config: Path, host: str, timeout: float, dry_run: bool, output: Out
 
 @command.command()
 @click.argument("host")
-@drain_options
+@node_drain_options
 @operation_options("2h", yes=SKIP_PROMPT)
 @click.pass_obj
 def drain(
@@ -86,7 +86,8 @@ def drain(
     """Cordon a node and evict its pods.
 
     Evictions respect PodDisruptionBudgets. DaemonSet pods and static pods are not evicted. HOST stays cordoned until
-    you run `kfctl node uncordon`. If pods would lose the data in emptyDir volumes, the command lists them and asks.
+    you run `kfctl node uncordon`. If pods would lose the data in emptyDir volumes, or a workload that wants several
+    pods would have no ready one, the command lists them and asks.
 
     \b
     Examples:
@@ -159,7 +160,7 @@ def taint(config: Path, host: str, taints: tuple[str, ...], timeout: float, dry_
     metavar="NEW_HOST",
     help="Print the join command for a host that gets the role, labels and taints of the failed HOST.",
 )
-@drain_options
+@node_drain_options
 @operation_options("2h", yes=SKIP_PROMPT)
 @click.pass_obj
 def remove(
@@ -178,7 +179,8 @@ def remove(
 
     The command evicts the pods on HOST, removes its etcd member, deletes its Node object, and removes the components
     and files that Kubefort set up on it. The host can join again, and gets back the labels and taints set with kfctl.
-    Before it asks, it lists the pods with emptyDir volumes, and the PersistentVolumes that no other node can use.
+    Before it asks, it lists the pods with emptyDir volumes, the workloads that would have no ready pod, and the
+    PersistentVolumes that no other node can use.
 
     Warning: all containers and pod data on the host are deleted. Its etcd data is kept in /var/lib/etcd/member.reset-*.
     With --no-drain, you can also remove the last control-plane host, which destroys the cluster.

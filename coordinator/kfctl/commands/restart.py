@@ -11,7 +11,6 @@ from kubefort.model.rollout_defaults import REBOOT_TIMEOUT_S
 from kfctl.cli.options import (
     SKIP_PROMPT,
     Output,
-    confirm,
     operation_options,
     run,
 )
@@ -125,4 +124,4 @@ def reboot(
     arguments = rollout.applied_to(
         RebootArguments(all_hosts, if_required, update, timeout_s=reboot_timeout, drain=drain, hosts=hosts)
     )
-    run(perform(config, arguments, timeout, dry_run, output, None if yes else confirm))
+    run(perform(config, arguments, timeout, dry_run, output, yes=yes))

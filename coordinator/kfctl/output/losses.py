@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from kubefort.model.operation import Loss, OperationState
+from kubefort.model.operation import Loss, OperationState, degraded_workloads
 
 _HEADINGS = {
     "emptydir": "These pods lose the data in their emptyDir volumes when they are evicted:",
     "local-volume": "No other node has the data of these volumes, so their pods cannot start, or start without it:",
-    "downtime": "These workloads may have no ready pod while their node is drained, if no other node accepts one:",
+    "downtime": "These workloads will have no ready pod while a node is drained:",
     "data": "These objects or data are deleted:",
     "credentials": "These values are replaced, and whatever uses the old ones may stop working:",
     "service": "These services are taken away:",
@@ -26,6 +26,19 @@ def sections(losses: Sequence[Loss]) -> list[str]:
     """Return a heading with indented lines for each kind of loss."""
     lines = {heading: [each.message for each in losses if each.kind == kind] for kind, heading in _HEADINGS.items()}
     return ["\n  ".join([heading, *messages]) for heading, messages in lines.items() if messages]
+
+
+def not_covered_by_yes(losses: Sequence[Loss]) -> str:
+    """Return a warning that names the workloads whose last ready pod stays despite --yes, or "" if there is none."""
+    workloads = sorted(degraded_workloads(losses))
+    if not workloads:
+        return ""
+    names = ",".join(workload.rpartition(" ")[2] for workload in workloads)
+    return (
+        f"Warning: --yes does not cover workloads that are not fully ready: {', '.join(workloads)}. A drain stops "
+        "before it evicts their last ready pod. To allow the eviction, run the command without --yes and confirm, or "
+        f"pass --ignore-workloads {names}."
+    )
 
 
 def question(text: str, losses: Sequence[Loss], *, drains: bool) -> str:

@@ -245,6 +245,7 @@ def _reboot_schedule(schedule: RebootSchedule) -> Iterator[Problem]:
         ("rebootTimeoutMinutes", schedule.reboot_timeout_minutes, 1, 720),
         ("gateTimeoutMinutes", schedule.gate_timeout_minutes, 1, 1440),
         ("minHealthySeconds", schedule.min_healthy_seconds, 0, 86400),
+        ("minPodUptimeSeconds", schedule.min_pod_uptime_seconds, 0, 86400),
     ):
         if not least <= value <= most:
             yield Problem(f"rebootSchedule.{name}", f"must be between {least} and {most}")

@@ -12,7 +12,7 @@ from kubefort.model.addons import POD_NETWORK, Addon
 from kubefort.model.bgp import AddressMode, Bgp
 from kubefort.model.document import Document
 from kubefort.model.power import Bmc, Fencing
-from kubefort.model.rollout_defaults import GATE_TIMEOUT_S, MIN_HEALTHY_S, REBOOT_TIMEOUT_S, GateName
+from kubefort.model.rollout_defaults import GATE_TIMEOUT_S, MIN_HEALTHY_S, MIN_POD_UPTIME_S, REBOOT_TIMEOUT_S, GateName
 from kubefort.model.service_addresses import ServiceLoadBalancer
 from kubefort.model.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
 
@@ -225,7 +225,10 @@ class RebootSchedule(Document, frozen=True):
     ignore_gates: tuple[GateName, ...] = ()
     """Health gates to skip."""
     ignore_workloads: tuple[str, ...] = ()
-    """Workloads not to wait for, as `NAMESPACE` or `NAMESPACE/NAME`. Shell patterns are allowed."""
+    """Workloads not to wait for, as `NAMESPACE` or `NAMESPACE/NAME`. Shell patterns are allowed. A scheduled reboot
+    evicts the last ready pod of a workload that wants several only if the workload is listed here."""
+    min_pod_uptime_seconds: int = int(MIN_POD_UPTIME_S)
+    """How long the pods that moved to the first worker must run before the second worker reboots. 0 turns this off."""
 
 
 class ContainerRuntime(Document, frozen=True):

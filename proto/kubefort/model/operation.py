@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Literal, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
@@ -28,6 +28,7 @@ from kubefort.model.service_addresses import ServiceLoadBalancer
 
 PhaseStatus = Literal["pending", "running", "done", "failed"]
 OperationStatus = Literal["queued", "running", "succeeded", "failed", "aborted", "paused"]
+Seconds = Annotated[float, msgspec.Meta(ge=0)]
 
 
 class GateSettings(Document, frozen=True):
@@ -39,7 +40,8 @@ class GateSettings(Document, frozen=True):
         timeout_s: The operation pauses if the gate has not passed within this time.
         ignored: The checks to skip.
         ignored_workloads: Shell patterns of the form NAMESPACE or NAMESPACE/NAME. The rollout does not wait until the
-            pods of these workloads are ready or can be recreated. Their PodDisruptionBudgets still apply.
+            pods of these workloads are ready or can be recreated, and may evict their last ready pod. Their
+            PodDisruptionBudgets still apply.
         windows: Maintenance windows in which a batch may start, such as "Sat,Sun 22:00-04:00", in the coordinator
             host's local time. If empty, any time.
         command: An optional command with arguments that must exit with 0 on the leader's host.
@@ -47,15 +49,15 @@ class GateSettings(Document, frozen=True):
         min_pod_uptime_s: How long the pods that moved to the first changed worker must run before another one changes.
     """
 
-    settle_s: float = rollout_defaults.MIN_HEALTHY_S
-    soak_s: float = 0.0
-    timeout_s: float = rollout_defaults.GATE_TIMEOUT_S
+    settle_s: Seconds = rollout_defaults.MIN_HEALTHY_S
+    soak_s: Seconds = 0.0
+    timeout_s: Seconds = rollout_defaults.GATE_TIMEOUT_S
     ignored: tuple[GateName, ...] = ()
     windows: tuple[str, ...] = ()
     command: tuple[str, ...] = ()
     script: str = ""
     ignored_workloads: tuple[str, ...] = ()
-    min_pod_uptime_s: float = rollout_defaults.MIN_POD_UPTIME_S
+    min_pod_uptime_s: Seconds = rollout_defaults.MIN_POD_UPTIME_S
 
 
 class Split(Document, frozen=True):
@@ -291,21 +293,20 @@ class DrainSettings(Document, frozen=True):
         scheduled: The settings come from rebootSchedule, so errors name no flags.
         confirmed: The operator has agreed to the losses of the plan (see Loss), and to more of the same kinds: pods
             are replaced and deployed during a rollout.
-        downtime: The `workload` of each "downtime" loss that the confirmation covers. Its last ready pod may be evicted.
+        downtime: The `workload` of each "downtime" loss that the confirmation covers. Its last ready pod may go.
         answered: The operator typed the confirmation. Otherwise, `downtime` covers a workload only if all its pods are
             ready when the drain of their node begins.
         ignored_workloads: Shell patterns of the form NAMESPACE or NAMESPACE/NAME, for a drain outside a rollout. The
             last ready pod of these workloads may be evicted. A rollout uses GateSettings.ignored_workloads.
     """
 
-    timeout_s: float = rollout_defaults.DRAIN_TIMEOUT_S
+    timeout_s: Seconds = rollout_defaults.DRAIN_TIMEOUT_S
     on_timeout: Literal["stop", "delete", "ignore"] = rollout_defaults.ON_DRAIN_TIMEOUT
     delete_emptydir_data: bool = False
     delete_unmanaged_pods: bool = False
     ignore_admission_errors: bool = False
     scheduled: bool = False
     confirmed: bool = False
-    allow_downtime: bool = False
     downtime: tuple[str, ...] = ()
     answered: bool = False
     ignored_workloads: tuple[str, ...] = ()
@@ -318,15 +319,33 @@ class DrainSettings(Document, frozen=True):
 D = TypeVar("D", bound=Document)
 
 
-def with_confirmation(arguments: D, confirmed: bool = True, lost: Iterable[Loss] = ()) -> D:
-    """Return a request with this value of DrainSettings.confirmed, for the losses that the operator has seen."""
+def with_confirmation(arguments: D, lost: Sequence[Loss], *, answered: bool) -> D:
+    """Return a request whose drains may cause the losses that the operator has seen.
+
+    `answered` is true for a typed answer, and false for --yes, which does not cover a degraded workload.
+    """
     drain = getattr(arguments, "drain", None)
     if drain is None:
         return arguments
-    drain = msgspec.structs.replace(
-        drain, confirmed=confirmed, allow_downtime=any(each.kind == "downtime" for each in lost)
-    )
+    workloads = {loss.workload for loss in lost if loss.workload}
+    if not answered:
+        workloads -= degraded_workloads(lost)
+    drain = msgspec.structs.replace(drain, confirmed=True, downtime=tuple(sorted(workloads)), answered=answered)
     return msgspec.structs.replace(arguments, drain=drain)
+
+
+def without_confirmation(arguments: D) -> D:
+    """Return a request without what `with_confirmation` has added, so that it can be compared with another one."""
+    drain = getattr(arguments, "drain", None)
+    if drain is None:
+        return arguments
+    drain = msgspec.structs.replace(drain, confirmed=False, downtime=(), answered=False)
+    return msgspec.structs.replace(arguments, drain=drain)
+
+
+def degraded_workloads(lost: Iterable[Loss]) -> set[str]:
+    """Return the workloads of the "downtime" losses that --yes does not cover, as "KIND NAMESPACE/NAME"."""
+    return {loss.workload for loss in lost if loss.workload and loss.degraded}
 
 
 class ResetArguments(Document, frozen=True):

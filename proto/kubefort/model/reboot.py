@@ -40,6 +40,7 @@ def gate_settings(schedule: RebootSchedule) -> GateSettings:
         ignored=schedule.ignore_gates,
         command=schedule.gate_command,
         ignored_workloads=schedule.ignore_workloads,
+        min_pod_uptime_s=float(schedule.min_pod_uptime_seconds),
     )
 
 

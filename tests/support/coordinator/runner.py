@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.model.document import Document
-from kubefort.model.operation import OperationState
+from kubefort.model.operation import DrainSettings, OperationState
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
@@ -21,6 +21,7 @@ from tests.support.coordinator.kinds import OPERATION_TYPES
 
 class Arguments(Document, frozen=True):
     hosts: tuple[str, ...] = ("a",)
+    drain: DrainSettings | None = None
 
 
 Step = Callable[[], Outcome]

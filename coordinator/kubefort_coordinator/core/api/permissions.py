@@ -54,7 +54,8 @@ OPERATOR_TYPES: Mapping[str, str] = {
     "upgrade-component": f"{_UPGRADE} component",
 }
 
-_FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionErrors", *journal.CONSENT)
+_FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionErrors", "confirmed")
+"""Consent to downtime is not among these: it deletes no data, and --ignore-workloads allows the same evictions."""
 
 
 def role_for_request(method: str, request: Any, coordinator: Coordinator) -> OperatorRole:
@@ -145,12 +146,10 @@ def _aborted(
 
 def _may_manage(operations: Iterable[OperationRecord], records: Records) -> bool:
     """Return whether the role "operator" may abort and resume these. An admin's answer to a question is no flag."""
-
-    def flags(arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-        drain = {key: value for key, value in (arguments.get("drain") or {}).items() if key not in journal.CONSENT}
-        return {**arguments, "drain": drain} if arguments.get("drain") else arguments
-
-    return all(role_for_operation(each.state.kind, flags(each.arguments), records) == "operator" for each in operations)
+    return all(
+        role_for_operation(record.state.kind, journal.without_consent(record.arguments), records) == "operator"
+        for record in operations
+    )
 
 
 def _any_privileged(names: Iterable[str], records: Records) -> bool:

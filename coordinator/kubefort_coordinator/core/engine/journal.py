@@ -20,7 +20,7 @@ ENDED_KEPT = 100
 LARGE, LARGE_KEPT = 1000, 2
 """Of the ended operations with more than LARGE hosts and phases, only the newest LARGE_KEPT of each kind are kept."""
 
-CONSENT = ("confirmed", "allowDowntime")
+CONSENT = ("confirmed", "downtime", "answered")
 """The fields of a journalled DrainSettings that kfctl sets after its question."""
 
 OVERRIDES = {
@@ -45,24 +45,36 @@ def stored(arguments: Document) -> dict[str, object]:
     return msgspec.json.decode(encode(arguments), type=dict[str, object])
 
 
-def find_same(records: Records, kind: str, arguments: Document) -> OperationRecord | None:
-    """Return the newest started operation with these arguments. Ignores the order of hosts, which follows the VIP.
+def without_consent(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return journalled arguments without the answer to kfctl's question, which depends on the plan of the moment."""
+    remaining = dict(arguments)
+    if arguments.get("drain"):
+        remaining["drain"] = {key: value for key, value in arguments["drain"].items() if key not in CONSENT}
+    return remaining
 
-    For a running operation, it also ignores the confirmation of its drains: kfctl does not ask again to follow it.
+
+def find_same(records: Records, kind: str, arguments: Document) -> OperationRecord | None:
+    """Return the newest started operation with these arguments.
+
+    Ignores the order of hosts, which follows the VIP, and the consent to the losses of drains.
     """
 
-    def comparable(values: Mapping[str, Any], status: str) -> dict[str, Any]:
-        found = {**values, "hosts": sorted(values.get("hosts", ()), key=str), "splits": ()}
-        if status == "running" and values.get("drain"):
-            found["drain"] = {key: value for key, value in values["drain"].items() if key not in CONSENT}
-        return found
+    def comparable(values: Mapping[str, Any]) -> dict[str, Any]:
+        return without_consent(values) | {"hosts": sorted(values.get("hosts", ()), key=str), "splits": ()}
 
-    def is_same(record: OperationRecord) -> bool:
-        return comparable(record.arguments, record.state.status) == comparable(wanted, record.state.status)
+    wanted = comparable(stored(arguments))
+    for record in reversed(records.operations()):
+        if record.state.kind == kind and not record.deferred and comparable(record.arguments) == wanted:
+            return record
+    return None
 
-    wanted = stored(arguments)
-    started = (each for each in reversed(records.operations()) if each.state.kind == kind and not each.deferred)
-    return next(filter(is_same, started), None)
+
+def replace_consent(records: Records, id: str, request: Document) -> None:
+    """Give an operation the consent of a `request` that `find_same` has matched with it, in place of its own."""
+    drain = stored(request).get("drain")
+    if drain is not None:
+        record = records.require_operation(id)
+        records.put_operation(msgspec.structs.replace(record, arguments=record.arguments | {"drain": drain}))
 
 
 def resume_blocker(records: Records, record: OperationRecord) -> str:

@@ -130,7 +130,7 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
             )
         return Plan(_states(runner, coordinator, id))
     steps = _confirmed(planner.plan(arguments, coordinator))
-    replanned = [(name, journal.stored(step)) for name, step in steps.operations]
+    replanned = [(name, journal.without_consent(journal.stored(step))) for name, step in steps.operations]
     with coordinator.publisher.transaction():
         for record in earlier:
             if record.deferred and records.operation(record.state.id) is not None:

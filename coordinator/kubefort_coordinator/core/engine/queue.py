@@ -74,6 +74,7 @@ async def wait_for_agents(coordinator: Coordinator) -> None:
 def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[str, dict[str, object]]] = ()) -> None:
     """Delete the deferred operations after `id`, with an event for each whose (kind, arguments) is not in `replanned`.
 
+    The arguments in `replanned` are without their consent, which does not make an operation another one.
     What remains of the queue no longer fulfils its request, so a repeated request must not attach to it.
     """
     records = coordinator.records
@@ -84,7 +85,7 @@ def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[st
     for record in rest:
         state = record.state
         records.delete_operation(state.id)
-        if (state.kind, record.arguments) not in replanned:
+        if (state.kind, journal.without_consent(record.arguments)) not in replanned:
             message = f"{state.title} ({state.id}) was removed from the queue: a newer request replaces it"
             coordinator.events.record("", "OperationDequeued", message, warning=True)
     for record in records.operations():

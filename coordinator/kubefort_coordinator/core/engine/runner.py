@@ -75,8 +75,8 @@ class Runner:
     ) -> OperationState:
         """Journal a new operation, which runs as soon as no other one blocks it. With `dry_run`, change nothing.
 
-        If an identical operation exists and has not succeeded, resume it. With `replace_failed`, abort it and start a
-        new one instead. Raises Refused if the operation cannot start.
+        If an identical operation exists and has not succeeded, resume it, with the consent of this request in place of
+        its own. With `replace_failed`, abort it and start a new one instead. Raises Refused if it cannot start.
         """
         kind = self.kind(kind_name)
         arguments = kind.resolve(arguments, self._coordinator)
@@ -97,9 +97,7 @@ class Runner:
                     for running in filter(preempts, self._records.running()):
                         self.abort(running.state.id)
                     queue.drop_after(self._coordinator, same.state.id)  # this request does not ask for them
-                    self._records.put_operation(  # and its plan may have asked about other workloads
-                        msgspec.structs.replace(self._records.require_operation(same.state.id), crowded=None)
-                    )
+                    journal.replace_consent(self._records, same.state.id, arguments)
                     return self.resume(same.state.id)
         kind.check(arguments, self._coordinator)
         if kind.satisfied(arguments, self._coordinator):
@@ -128,7 +126,7 @@ class Runner:
     def resume(self, id: str, ignored_checks: tuple[str, ...] = (), workloads: tuple[str, ...] = ()) -> OperationState:
         """Resume a failed, aborted or paused operation. If given, `ignored_checks` replaces the hosts' ignored checks.
 
-        A rollout adds `workloads` to those that it ignores, and must have stopped for that.
+        A rollout or a drain adds `workloads` to those that it ignores, and must have stopped for that.
         If it waits for an earlier operation of its queue, resume that one and return its state.
         Raises Refused if nothing is left to do, if its checks fail now, or if a running operation conflicts with it.
         """
@@ -161,12 +159,17 @@ class Runner:
         return self.state(id)
 
     def _ignoring(self, record: OperationRecord, workloads: tuple[str, ...]) -> OperationRecord:
+        """Return the record with `workloads` added to those that its rollout, or else its drain, ignores."""
         arguments = msgspec.convert(record.arguments, self.kind(record.state.kind).arguments)
-        if not isinstance(arguments, RolloutOptions):
-            raise InvalidInput(f"{record.state.id} is not a rollout", "resume it without --ignore-workloads")
-        require_workload_patterns(ignored := (*dict.fromkeys((*arguments.gate.ignored_workloads, *workloads)),))
-        gate = msgspec.structs.replace(arguments.gate, ignored_workloads=ignored)
-        return msgspec.structs.replace(record, arguments=journal.stored(msgspec.structs.replace(arguments, gate=gate)))
+        field = "gate" if isinstance(arguments, RolloutOptions) else "drain"
+        settings = getattr(arguments, field, None)
+        if settings is None:
+            raise InvalidInput(f"{record.state.id} is not a rollout or a drain", "resume it without --ignore-workloads")
+        ignored = tuple(dict.fromkeys(settings.ignored_workloads + workloads))
+        require_workload_patterns(ignored)
+        settings = msgspec.structs.replace(settings, ignored_workloads=ignored)
+        arguments = msgspec.structs.replace(arguments, **{field: settings})
+        return msgspec.structs.replace(record, arguments=journal.stored(arguments))
 
     def abort(self, id: str) -> OperationState:
         """Abort an operation between two steps. Its changes are not rolled back, and it can be resumed."""

@@ -10,6 +10,7 @@ import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.addresses import split_endpoint
+from kubefort.kubeadm.upgrades import require_workload_patterns
 from kubefort.model.cluster import CONTROL_PLANE
 from kubefort.model.operation import DrainSettings, Loss, ResetArguments
 from kubefort.model.text import first_lines
@@ -308,6 +309,7 @@ def check(arguments: ResetArguments, coordinator: Coordinator) -> None:
     if arguments.successor:
         _check_successor(host, arguments.successor, coordinator)
     if arguments.drain is not None:
+        require_workload_patterns(arguments.drain.ignored_workloads)
         _check_last(host, coordinator, force=arguments.force)
     if not arguments.force:
         _check_etcd(host, coordinator)

@@ -10,7 +10,6 @@ from math import inf
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.model.operation import DrainSettings
-from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import pods_gate
 from kubefort_coordinator.core.clients.kubernetes import drain, owners
@@ -65,11 +64,7 @@ async def find_crowded(api: KubernetesClient) -> dict[Owner, str]:
 
 
 async def record_confirmed_downtime(coordinator: Coordinator, settings: DrainSettings) -> None:
-    """Before the first drain of a request, find the workloads that its plan has listed. No later one is covered."""
-    if settings.allow_downtime and (running := pods_gate.running_rollout(coordinator)) and running.crowded is None:
-        crowded = tuple(each.full_name for each in await find_crowded(coordinator.kubernetes()))
-        records = coordinator.records
-        records.put_operation(replace(records.require_operation(running.state.id), crowded=crowded))
+    """Do nothing: the request names the workloads that its confirmation covers."""
 
 
 async def evict(
@@ -143,13 +138,13 @@ async def _spare_pods(
     last.is_crowded = last.had_several and nodes <= {pod["spec"]["nodeName"]}
     if len(ready) > 1:
         return len(ready) - 1
-    before, running = pods_gate.recorded(coordinator), pods_gate.running_rollout(coordinator)
+    before = pods_gate.recorded(coordinator)
     had_several = last.had_several or sum(each.ready for each in before.stakes if each.workload == workload) > 1
     if not had_several and wanted is None and len(pods) < 2:
         return 1
     if not had_several or settings.ignore_admission_errors:  # a user has broken the others, or this is a repair
         limit = min(STARTING_S, settings.timeout_s / 2)
-    elif running and workload.full_name in (running.crowded or ()):
+    elif str(workload) in settings.downtime:
         limit = settings.timeout_s / 2
     else:
         return 0

@@ -20,7 +20,7 @@ from kubefort.model.operation import (
     RolloutOptions,
     UpgradeArguments,
     etcd_questions,
-    with_confirmation,
+    without_confirmation,
 )
 from kubefort.model.reboot import drain_settings, gate_settings
 
@@ -185,7 +185,7 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
     flags = msgspec.structs.replace(arguments, name="", content=b"", stored={}, confirmed=(), yes=False)
-    flags = with_confirmation(flags, False)
+    flags = without_confirmation(flags)
     # JSON omits a default only if it was not given.
     return arguments.content + "".join(arguments.stored.values()).encode() + repr(flags).encode()
 

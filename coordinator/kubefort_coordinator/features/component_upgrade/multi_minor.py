@@ -16,7 +16,7 @@ from kubefort.model.operation import (
     UpgradeArguments,
     UpgradePlanArguments,
     etcd_questions,
-    with_confirmation,
+    without_confirmation,
 )
 from kubefort.model.versions import parse
 
@@ -160,5 +160,5 @@ PLANNER = Planner(
     "multi-minor-upgrade",
     UpgradePlanArguments,
     _plan_request,
-    lambda request: encode(with_confirmation(_upgrade(request), False)),
+    lambda request: encode(without_confirmation(_upgrade(request))),
 )

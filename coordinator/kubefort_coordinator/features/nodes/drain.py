@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Callable
 
 from kubefort.errors import KubefortError, Refused
+from kubefort.kubeadm.upgrades import require_workload_patterns
 from kubefort.model.operation import Loss, NodeArguments
 from kubefort.system.retry import within
 
@@ -50,6 +51,11 @@ def _kind(name: str, needs: concurrency.Needs, phase: Callable[[NodeArguments], 
     )
 
 
+def _check_drain(arguments: NodeArguments, coordinator: Coordinator) -> None:
+    require_workload_patterns(arguments.drain.ignored_workloads)
+    require_staying(arguments.host, coordinator)
+
+
 async def _blockers(arguments: NodeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     return await feature.blockers(coordinator, hooks.Drain((arguments.host,), arguments.drain))
 
@@ -57,6 +63,7 @@ async def _blockers(arguments: NodeArguments, coordinator: Coordinator) -> tuple
 CORDON = _kind("cordon", concurrency.CORDON, lambda arguments: CordonNode(arguments.host))
 DRAIN = dataclasses.replace(
     _kind("drain", concurrency.DRAIN, lambda arguments: DrainNode(arguments.host, arguments.drain)),
+    check=_check_drain,
     live_warnings=_blockers,
 )
 UNCORDON = _kind("uncordon", concurrency.CORDON, lambda arguments: UncordonNode(arguments.host))

@@ -449,7 +449,6 @@ class OperationRecord(Document, frozen=True):
         paced: Whether its batches have been set to start with one host, since it began or last failed.
         soaked_s: For how many seconds the cluster has stayed healthy at the current gate, in whole minutes.
         timers: The seconds that the running phase has used of its deadline and of its hosts' bounds, for a new leader.
-        crowded: The workloads whose downtime the request has confirmed, as namespace/name; None before the first drain.
         host_resumes: How often the joining host itself has resumed it.
         tolerated_problems: What was already wrong with the cluster when its rollout started.
         worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
@@ -467,7 +466,6 @@ class OperationRecord(Document, frozen=True):
     worked: dict[str, tuple[Step, ...]] = {}
     gave_way: bool = False
     paced: bool = False
-    crowded: tuple[str, ...] | None = None
     soaked_s: float = 0.0
     waiting_since: float = 0.0
     timers: dict[str, float] = {}

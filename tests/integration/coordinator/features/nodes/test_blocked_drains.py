@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 import yaml
 from kfctl.api import credentials
@@ -160,6 +161,14 @@ async def test_pods_that_were_not_read_are_a_loss(running: Running, monkeypatch:
     monkeypatch.setattr(blockers, "MAX_PODS", 0)
     plan = await running.start("drain", NodeArguments("w-1"), dry_run=True)
     assert [each.kind for each in plan.losses] == ["unchecked"]
+
+
+@pytest.mark.parametrize("kind", ["drain", "reset"])
+async def test_ignored_workloads_are_validated(running: Running, kind: str) -> None:
+    request = requests(DrainSettings(ignored_workloads=("not/a/pattern",)))[kind]
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await running.start(kind, request)
+    assert raised.value.code() == grpc.StatusCode.INVALID_ARGUMENT
 
 
 async def test_a_repeated_request_follows_a_confirmed_drain(running: Running) -> None:

@@ -120,6 +120,7 @@ SAMPLES: dict[str, Any] = {
         "gateCommand": ["/bin/true"],
         "gateTimeoutMinutes": 7,
         "minHealthySeconds": 7,
+        "minPodUptimeSeconds": 7,
         "ignoreGates": ["errors"],
         "ignoreWorkloads": ["ci"],
     },
