@@ -93,7 +93,7 @@ def test_nothing_is_evicted_while_a_webhook_is_dead(operator: Operator) -> None:
         for each in json.loads(operator.first.run("kfctl", "operation", "list", "--output=json"))
         if each["kind"] == "reboot"
     )
-    assert (code != 0, state["status"], WEBHOOK in state["error"]) == (True, "failed", True)
+    assert (code != 0, state["status"], WEBHOOK in state["error"]) == (True, "paused", True)
     assert (pods_on_w2(operator), boot_id(worker)) == (pods, boot)
     assert not operator.get("node", "w2")["spec"].get("unschedulable")
 

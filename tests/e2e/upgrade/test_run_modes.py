@@ -7,6 +7,7 @@ import pytest
 from tests.lab import Lab, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, run_modes, web
+from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
 
 pytestmark = pytest.mark.timeout(2400)
@@ -23,11 +24,11 @@ def test_upgrade_causes_no_downtime_and_etcd_minor_prevents_rollback(lab: Lab) -
     operator.add_bundle(bundle.ensure(NEW, etcd_suite="trixie"))
     assert checks.etcd_minors(operator) == {"3.4"}
     gate = f"sh -c 'kubectl get nodes && echo $KUBEFORT_HOSTS >>{GATE_LOG}'"
-    with web.no_downtime(operator, "upgrade"):
-        output = operator.kfctl(
-            "upgrade", "apply", NEW, "--yes", f"--gate-command={gate}", "--bandwidth=200", timeout=1500
-        )
-    assert "cannot roll back" in output
+    upgrade = ("kfctl", "upgrade", "apply", NEW, "--yes", f"--gate-command={gate}", "--bandwidth=200")
+    with web.no_downtime(operator, "upgrade"), BackgroundCommand(operator.first, *upgrade) as command:
+        output = command.succeed(1500)
+    print(output)
+    assert "cannot roll back" in output  # a warning of the plan, on standard error
     logs = [host.read(GATE_LOG) for host in operator.hosts if host.exists(GATE_LOG)]  # on each host that has led
     assert {*" ".join(logs).split()} == {"cp1", "cp2", "cp3"}
     assert (checks.kubelets(operator), checks.etcd_minors(operator)) == ({NEW}, {"3.5"})
