@@ -179,7 +179,12 @@ def test_the_plan_asks_about_pods_that_no_other_node_accepts(site: Site, flags: 
     key = site.deploy(2, on="w001")
     site.cordon(["w002", "w003"], True)
     (loss,) = json.loads(site.simulation.command("node", "reboot", "w001", "--dry-run"))["losses"]
-    assert loss == {"kind": "downtime", "message": "Deployment team-0/app1, on w001"}
+    assert loss == {
+        "kind": "downtime",
+        "message": "Deployment team-0/app1, on w001",
+        "workload": "Deployment team-0/app1",
+        "degraded": False,
+    }
     assert (site.end("node", "reboot", "w001", *flags).status, site.cluster.emptied) == ("succeeded", {key})
 
 
@@ -189,7 +194,7 @@ def test_the_confirmation_does_not_cover_downtime_that_the_plan_did_not_list(sit
     site.until(lambda: site.is_at("reboot-nodes", "w001"))
     for name in ("w001", "w003"):
         site.change("nodes", ("", name), {"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}})
-    assert (site.end().status, site.cluster.emptied) == ("failed", set())
+    assert (site.end().status, site.cluster.emptied) == ("paused", set())
     assert "--ignore-workloads" in site.state.hint
     site.simulation.loop.run_for(60.0)
     assert site.end("node", "reboot", "w001", "w002").status == "succeeded", "the new plan lists the workload"
@@ -225,7 +230,7 @@ def test_a_version_that_breaks_pods_reaches_one_worker(site: Site) -> None:
         site.deploy(1, on=node)
     site.cordon(["w003"], True)
     site.cluster.bad_version = busy.NEW
-    assert (site.end("upgrade", "apply", busy.NEW).status, site.cluster.broken_nodes) == ("failed", {"w001"})
+    assert (site.end("upgrade", "apply", busy.NEW).status, site.cluster.broken_nodes) == ("paused", {"w001"})
 
 
 def test_a_soak_goes_on_after_a_restart_of_the_coordinator(site: Site) -> None:

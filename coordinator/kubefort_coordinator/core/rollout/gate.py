@@ -283,7 +283,8 @@ class HealthGate(Phase):
         """Let the next batch begin, or end the rollout."""
         view = self.watch.view
         if not self.hosts:
-            done = Done("\n".join(self._concentrated_workloads(coordinator, view)))
+            warnings = self._concentrated_workloads(coordinator, view)
+            done = Done("\n".join(warnings)) if warnings else DONE
             pods_gate.forget(coordinator)
         elif self.tolerant and view is None:
             done = await self._open_without_pods(coordinator)

@@ -14,7 +14,16 @@ from kubefort_coordinator.core.clients.kubernetes import drain, owners
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.large import IS_OUTLINE
 from kubefort_coordinator.core.clients.kubernetes.owners import Owner
-from kubefort_coordinator.core.rules.view import Budget, OwnerState, Pod, View, parse_budget, parse_node, parse_owner, parse_pod
+from kubefort_coordinator.core.rules.view import (
+    Budget,
+    OwnerState,
+    Pod,
+    View,
+    parse_budget,
+    parse_node,
+    parse_owner,
+    parse_pod,
+)
 from kubefort_coordinator.core.util.fan_out import fan_out, in_turns
 
 READ_OWNERS_S = 20.0

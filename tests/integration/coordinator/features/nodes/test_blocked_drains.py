@@ -68,7 +68,8 @@ async def test_nothing_is_evicted_while_pods_cannot_be_created(running: Running,
     plan = await running.start(kind, request, dry_run=True)
     assert ["default/database" in each for each in plan.warnings if DEAD.message in each] == [True]
     state = await running.end((await running.start(kind, request)).id)
-    assert (state.status, DEAD.message in state.error, len(api.pods)) == ("failed", True, 2)
+    status = "failed" if kind in ("drain", "reset") else "paused"
+    assert (state.status, DEAD.message in state.error, len(api.pods)) == (status, True, 2)
     assert ("cordon w-1" in api.log) == (kind == "drain")
 
 

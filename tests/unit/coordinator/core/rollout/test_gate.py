@@ -17,7 +17,7 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Wait
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.phases.restart import Restart
-from kubefort_coordinator.core.rollout.gate import HealthGate, RecordProblems
+from kubefort_coordinator.core.rollout.gate import HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperationRecord
 
 from tests.support.coordinator.simulated_hosts import Etcd, Fleet
@@ -140,7 +140,12 @@ def test_every_condition_can_be_ignored_by_name() -> None:
 async def test_gate_command_blocks_until_it_succeeds(fleet: Fleet, api: Api, tmp_path: Path) -> None:
     script = 'test -e "$0.good" || { echo "not before $KUBEFORT_HOSTS"; exit 7; }'
     (tmp_path / "check").write_text(script)
-    gate = HealthGate("w1", ("w1",), GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))))
+    gate = HealthGate(
+        "w1",
+        ("w1",),
+        GateSettings(settle_s=0.0, command=("sh", str(tmp_path / "check"))),
+        next_batch=NextBatch(("w1",)),
+    )
     assert "exit code 7: not before w1" in waits(await gate.run(fleet.coordinator))
     (tmp_path / "check.good").touch()
     fleet.passed += 3
